@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.control_exceptions import Retry as Retry
     from coordq.work.handlers.control_exceptions import Snooze as Snooze
     from coordq.work.handlers.control_exceptions import Suspended as Suspended
-    from coordq.work.handlers.dependencies import Depends as Depends
+    from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import Middleware as Middleware
     from coordq.work.options import TaskOptions as TaskOptions
     from coordq.work.task import Task as Task
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-_HOMES = {
+_MODULE_OF = {
     "ConsensusAdvice": "coordq.fleet.consensus_advice",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flow.synthesis",
@@ -77,7 +77,7 @@ _HOMES = {
     "CoordqError": "coordq.errors",
     "RouteDecision": "coordq.fleet.semantic.decision",
     "Delivery": "coordq.client.sync_api.delivery",
-    "Depends": "coordq.work.handlers.dependencies",
+    "Depends": "coordq.work.handlers.injection",
     "Flow": "coordq.work.flow.flow",
     "FlowHandle": "coordq.client.sync_api.flows",
     "ConsumerGroup": "coordq.bus.consumer_group",
@@ -106,13 +106,13 @@ _HOMES = {
     "new_id": "coordq.ids",
     "synthesize": "coordq.work.flow.synthesis",
 }
-__all__ = [*_HOMES, "__version__"]  # noqa: PLE0604 - the table is the list
+__all__ = [*_MODULE_OF, "__version__"]  # noqa: PLE0604 - the table is the list
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
+    if name not in _MODULE_OF:
         raise AttributeError(f"module 'coordq' has no attribute {name!r}")
-    value = getattr(import_module(_HOMES[name]), name)
+    value = getattr(import_module(_MODULE_OF[name]), name)
     globals()[name] = value
     return value
 

@@ -51,14 +51,7 @@ HALF_LIFE_MS: Final = 60_000
 class HeartbeatHistory:
     """The last heartbeat intervals of a worker, and the limits of silence that follow from them."""
 
-    __slots__ = (
-        "_intervals",
-        "_sum",
-        "_sum_of_squares",
-        "beat_ms",
-        "dead_ms",
-        "suspect_ms",
-    )
+    __slots__ = ("_intervals", "_sum", "_sum_of_squares", "beat_ms", "dead_ms", "suspect_ms")
 
     def __init__(self, beat_ms: float) -> None:
         self.beat_ms = beat_ms
@@ -71,7 +64,7 @@ class HeartbeatHistory:
         self._sum = self._sum_of_squares = 0.0
         self._update_limits()
 
-    def hear(self, interval_ms: float) -> None:
+    def record(self, interval_ms: float) -> None:
         """Add the interval of a new heartbeat."""
         if interval_ms < self.beat_ms * EXTRA_BEATS:
             return

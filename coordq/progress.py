@@ -47,11 +47,7 @@ class Progress:
             "message": self.message,
             "fraction": self.fraction,
         }
-        more = {
-            "unit": self.unit,
-            "blockers": list(self.blockers),
-            "remaining_s": self.remaining_s,
-        }
+        more = {"unit": self.unit, "blockers": list(self.blockers), "remaining_s": self.remaining_s}
         return facts | {name: value for name, value in more.items() if value not in ("", [], None)}
 
     def left_s(self, spent_s: float) -> float | None:
@@ -65,7 +61,7 @@ class Progress:
         return spent_s * (1 - fraction) / fraction if fraction else None
 
 
-def say(
+def make_progress(
     done: float,
     total: float | None = None,
     message: object = "",

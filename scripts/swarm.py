@@ -139,9 +139,9 @@ class SimulatedWorkers:
         )
         request = HeartbeatRequest(info["worker"], members, text, self._lease_ms)
         if kind is not BeatKind.FULL:
-            now_ms, look = schedule.redis_ms(began), kind is BeatKind.CHECK
+            now_ms, detailed = schedule.redis_ms(began), kind is BeatKind.CHECK
             replies = await connection.attempt(
-                *brief_heartbeat(self._root, request, now_ms, detailed=look)
+                *brief_heartbeat(self._root, request, now_ms, detailed=detailed)
             )
             received_s, answer = clock.monotonic(), read_brief_reply(request, replies)
             if answer.ok and answer.detailed:

@@ -1,4 +1,4 @@
-"""Claims made by hand, for tests of what happens between a claim and its outcome."""
+"""Builds claims without Redis, for tests of what happens between a claim and its outcome."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from coordq.work.spec import TaskSpec
 
 
 def claim_of(task: Any, *, attempt: int = 1, args: bytes | None = None, **given: Any) -> Claim:
-    """A claim of a task, with the options of a Spec and the task's arguments as keywords."""
+    """A claim of a task, with the options of a TaskSpec and the task's arguments as keywords."""
     name = task.name if isinstance(task, TaskFunction) else task
     spec = {key: given.pop(key) for key in list(given) if key in TaskSpec.__slots__}
     body = json.dumps(given).encode() if args is None else args
@@ -36,7 +36,7 @@ def claim_of(task: Any, *, attempt: int = 1, args: bytes | None = None, **given:
 
 
 def executed(agent: Agent, steps: Callable[[Executor], Awaitable[Any]], **settings: Any) -> Any:
-    """What `steps` gives with a running executor of one agent."""
+    """Runs `steps` with a started executor of one agent, and returns its result."""
 
     async def run() -> Any:
         executor = Executor([agent], **settings)
@@ -57,7 +57,7 @@ def outcome_of(agent: Agent, claim: Claim, **settings: Any) -> TaskOutcome:
 
 
 def error_of(outcome: TaskOutcome | None) -> dict[str, str]:
-    """What a failed, retried or cancelled outcome says."""
+    """The error of a failed, retried or cancelled outcome."""
     assert outcome is not None
     error = json.loads(outcome.body)
     assert set(error) == {"type", "message", "traceback", "reason"}
@@ -71,19 +71,19 @@ def agent_of(fn: Callable[..., Any], **options: Any) -> tuple[Agent, Any]:
 
 
 def end_of(fn: Callable[..., Any], *, attempt: int = 1, **given: Any) -> TaskOutcome:
-    """How one run of `fn` ends, as the only task of an agent."""
+    """The outcome of one run of `fn`, as the only task of an agent."""
     agent, task = agent_of(fn)
     return outcome_of(agent, claim_of(task, attempt=attempt, **given), chance=lambda: 0.5)
 
 
-class Heard:
-    """A reporter that remembers."""
+class RecordingReporter:
+    """Records progress reports and log lines."""
 
     def __init__(self) -> None:
-        self.said: list[Any] = []
+        self.reports: list[Any] = []
 
     def progress(self, claim: Any, progress: Progress, /) -> None:
-        self.said.append((claim.id, progress))
+        self.reports.append((claim.id, progress))
 
     def log(self, claim: Any, line: str, /) -> None:
-        self.said.append((claim.id, line))
+        self.reports.append((claim.id, line))

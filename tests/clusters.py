@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import Self
 
 from coordq.engine import keys
-from tests.replicas import COPIED, follower_count, is_master
-from tests.servers import HOST, Server, Started
+from tests.replicas import REPLICATION_SETTINGS, is_master, replica_count
+from tests.servers import HOST, Server, Startable
 from tests.waiting import wait_until
 
 SLOTS = 16_384
 PAGE = 100
 
 
-class Cluster(Started):
+class Cluster(Startable):
     """Primaries that share the 16,384 slots, three by default, each perhaps with a replica.
 
     With replicas, a primary that is silent for `node_timeout_ms` is replaced by its own: then at
@@ -31,7 +31,7 @@ class Cluster(Started):
         node_timeout_ms: int = 5000,
     ) -> None:
         settings = {
-            **COPIED,
+            **REPLICATION_SETTINGS,
             "cluster_enabled": "yes",
             "cluster_announce_ip": HOST,
             "cluster_config_file": "nodes.conf",
@@ -43,7 +43,7 @@ class Cluster(Started):
 
     @property
     def nodes(self) -> list[Server]:
-        """All of them, primaries first."""
+        """All nodes, primaries first."""
         return self.primaries + self.replicas
 
     @property
@@ -51,7 +51,7 @@ class Cluster(Started):
         return "redis+cluster://" + ",".join(node.address for node in self.nodes)
 
     def start(self) -> Self:
-        """Start the nodes, deal out the slots, and wait until each node knows about all."""
+        """Start the nodes, assign the slots, and wait until each node knows about all."""
         for epoch, node in enumerate(self.nodes, start=1):
             node.start()
             node.ask("CLUSTER", "SET-CONFIG-EPOCH", epoch)
@@ -74,9 +74,9 @@ class Cluster(Started):
         for primary, replica in zip(self.primaries, self.replicas, strict=False):
             replica.ask("CLUSTER", "REPLICATE", primary.ask("CLUSTER", "MYID"))
         for primary in self.primaries if self.replicas else ():
-            wait_until(lambda p=primary: follower_count(p) == 1, what="a replica")  # type: ignore[misc]
+            wait_until(lambda p=primary: replica_count(p) == 1, what="a replica")  # type: ignore[misc]
         if self.replicas:
-            wait_until(self._is_told, what="every node to know the replicas")
+            wait_until(self._replicas_are_known, what="every node to know the replicas")
 
     def _is_ready(self) -> bool:
         return all(
@@ -86,7 +86,7 @@ class Cluster(Started):
             for node in self.nodes
         )
 
-    def _is_told(self) -> bool:
+    def _replicas_are_known(self) -> bool:
         """Only a replica that the others know to be one gets their votes."""
         rows = [row for node in self.nodes for row in node.ask("CLUSTER", "SLOTS")]
         return all(len(row) == 4 for row in rows)  # first, last, primary, replica
@@ -94,11 +94,11 @@ class Cluster(Started):
     # ------------------------------------------------------------ slots
 
     def slot_of(self, namespace: str, shard: int = 0) -> int:
-        """In which slot a shard lives."""
+        """The hash slot of a shard."""
         return int(self.nodes[0].ask("CLUSTER", "KEYSLOT", keys.root(namespace, shard)))
 
     def primary_of(self, slot: int) -> Server:
-        """Who serves a slot, as the nodes that run say; waits until one says so of itself."""
+        """The primary that serves a slot; waits until a running node reports that it does."""
         owner = wait_until(lambda: self._owner(slot), what=f"an owner of slot {slot}")
         assert owner is not None
         return owner
@@ -113,13 +113,13 @@ class Cluster(Started):
         return None
 
     def move(self, slot: int, target: Server) -> None:
-        """Move a slot with its keys, as `redis-cli --cluster reshard` does."""
-        with Move(self, slot, target) as move:
+        """SlotMigration a slot with its keys, as `redis-cli --cluster reshard` does."""
+        with SlotMigration(self, slot, target) as move:
             move.send_keys()
 
 
-class Move:
-    """A slot on its way to another node: begun when the block begins, done when it ends."""
+class SlotMigration:
+    """Migrates a slot to another node: starts on entering the block, completes on leaving it."""
 
     def __init__(self, cluster: Cluster, slot: int, target: Server) -> None:
         self.slot = slot
@@ -134,7 +134,7 @@ class Move:
         return self
 
     def send_keys(self, most: int | None = None) -> int:
-        """Send the slot's keys, or `most` of them; how many went."""
+        """Send the slot's keys, or `most` of them; returns how many were sent."""
         sent = 0
         while most is None or sent < most:
             amount = PAGE if most is None else min(PAGE, most - sent)

@@ -1,4 +1,4 @@
-"""Fixtures for every test: servers on loopback, namespaces nobody else uses, a lossy wire.
+"""Fixtures for every test: servers on loopback, unique namespaces, a lossy proxy.
 
 Servers are shared by the whole run, so a test isolates itself by its `namespace`. A test that
 stops, fills or reconfigures a server asks for its own with `new_server`.
@@ -24,45 +24,45 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.clusters import Cluster
 from tests.proxy import LossyProxy
-from tests.replicas import Guarded
+from tests.replicas import SentinelGroup
 from tests.servers import Server, any_binary, binary_on_path, bundled_binary
 
-# How long an example takes is the machine's affair: no test fails for it. A test's own settings
+# How long an example takes depends on the machine: no test fails for it. A test's own settings
 # are added to these.
 settings.register_profile(
     "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
-# A change lands by what it does, not by what dice find elsewhere: there the examples are
-# always the same. Everywhere else each run looks for new ones.
-settings.register_profile("landing", settings.get_profile("any machine"), derandomize=True)
-settings.load_profile("landing" if os.environ.get("CI") else "any machine")
+# In CI the examples are always the same, so that an unrelated random find does not block a change.
+# Everywhere else each run looks for new ones.
+settings.register_profile("ci", settings.get_profile("any machine"), derandomize=True)
+settings.load_profile("ci" if os.environ.get("CI") else "any machine")
 
 
-# A shell that starts us in the background has us ignore Ctrl-C, and so all that a test starts.
+# A background job of a shell ignores SIGINT, and the processes that tests start would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 PROCESSES_MAX = 8
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """`-n auto`: one process more than processors, for a test often waits for others to do it."""
+    """`-n auto`: one process more than processors, because tests often wait."""
     return min(PROCESSES_MAX, (os.cpu_count() or 1) + 1)
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
-    """Files go to whoever has nothing to do, but those of tests/chaos take turns in one process.
+    """Files go to any idle process, but those of tests/chaos take turns in one process.
 
     Each of them keeps a machine busy; at the same time they would only stall one another.
     """
     if config.option.dist != "loadfile":
         return None
     scheduler = LoadFileScheduling(config, log)
-    scheduler._split_scope = _turn
+    scheduler._split_scope = _scheduling_scope
     return scheduler
 
 
-def _turn(test: str) -> str:
-    """What runs in one process, one after the other: the name of a folder or file."""
+def _scheduling_scope(test: str) -> str:
+    """The folder or file whose tests run in the same process as `test`."""
     file = test.partition("::")[0]
     return "tests/chaos" if file.startswith("tests/chaos/") else file
 
@@ -75,7 +75,7 @@ def _plain_environment() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _logging_as_it_was() -> Iterator[None]:
+def _restore_logging() -> Iterator[None]:
     """A command run in this process sets up logging of its own, import-linter's disables ours."""
     logger = logging.getLogger("coordq")
     before = logger.level, logger.propagate, list(logger.handlers)
@@ -104,7 +104,7 @@ def server_binary() -> Path:
 
 @pytest.fixture(scope="module", params=["bundled", "on PATH"])
 def each_binary(request: pytest.FixtureRequest) -> Path:
-    """Redis 6.2, which embedded:// runs, and what is on PATH: they decide by different code."""
+    """Redis 6.2, which embedded:// runs, and what is on PATH: their behaviour differs."""
     binary = bundled_binary() if request.param == "bundled" else binary_on_path()
     if binary is None:
         pytest.skip(f"no redis-server {request.param}")
@@ -125,7 +125,7 @@ def redis_server(server_binary: Path) -> Iterator[Server]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _shared_server_is_emptied() -> Iterator[None]:
-    """What a file of tests left behind is not looked through by the SCANs of all that follow."""
+    """Deletes the keys of each test file, so that they do not slow down later SCANs."""
     yield
     for server in _shared:
         server.ask("FLUSHALL")
@@ -145,13 +145,13 @@ def cluster(server_binary: Path) -> Iterator[Cluster]:
 
 
 @pytest.fixture(scope="session")
-def guarded(server_binary: Path) -> Iterator[Guarded]:
-    """Master, replica and Sentinel for the whole run. To fail over, make your own `Guarded`.
+def sentinel_group(server_binary: Path) -> Iterator[SentinelGroup]:
+    """Master, replica and Sentinel for the whole run. To fail over, start your own group.
 
-    This one never does, however long the machine stands still.
+    This one never does, however long the machine stalls.
     """
-    with Guarded(server_binary, down_after_ms=600_000) as guarded:
-        yield guarded
+    with SentinelGroup(server_binary, down_after_ms=600_000) as sentinel_group:
+        yield sentinel_group
 
 
 @pytest.fixture
@@ -163,6 +163,6 @@ def new_server(server_binary: Path) -> Iterator[Callable[..., Server]]:
 
 @pytest.fixture
 def proxy(redis_server: Server) -> Iterator[LossyProxy]:
-    """A lossy wire to the shared server: connect to `proxy.url`, then make trouble."""
+    """A proxy to the shared server: connect to `proxy.url`, then inject faults."""
     with LossyProxy(redis_server.port) as proxy:
         yield proxy

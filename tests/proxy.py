@@ -1,4 +1,4 @@
-"""A wire that can be told to lose things, between a client and a real server.
+"""A TCP proxy between a client and a real server that drops requests and replies on demand.
 
 The worst failure a queue can meet is not a refused connection: it is a command that was carried
 out and whose reply never came. `drop_reply` makes exactly that, for one chosen command.
@@ -99,7 +99,7 @@ class LossyProxy:
     def url(self) -> str:
         return f"redis://{HOST}:{self.port}/0"
 
-    # ------------------------------------------------------------ trouble
+    # ------------------------------------------------------------ faults
 
     def drop_reply(self, match: bytes, *, times: int = 1) -> None:
         """Let the next command that contains `match` be carried out, lose its reply, and cut.
@@ -113,7 +113,7 @@ class LossyProxy:
         self._do(self._add(_Rule("request", match, times)))
 
     def cut(self) -> None:
-        """Break every open connection. New ones are taken."""
+        """Break every open connection. New ones are accepted."""
         self._do(self._cut())
 
     def refuse(self) -> None:
@@ -121,26 +121,26 @@ class LossyProxy:
         self._do(self._refuse())
 
     def accept(self) -> None:
-        """Take connections again, on the same port."""
+        """Accept connections again, on the same port."""
         self._do(self._listen())
 
     def delay(self, seconds: float, most: float | None = None) -> None:
-        """Hold every reply back for `seconds`, or for that to `most`, by chance; 0 ends it."""
+        """Hold every reply back for `seconds`, or for a random time up to `most`; 0 ends it."""
         self._delay_s = (seconds, most or seconds)
 
     def stall(self) -> None:
-        """Hold all replies back until `flow`; connections stay open, requests go through."""
-        self._do(self._halt())
+        """Hold all replies back until `resume`; connections stay open, requests go through."""
+        self._do(self._stall())
 
-    def flow(self) -> None:
+    def resume(self) -> None:
         """Let the replies through that were held back."""
-        self._do(self._go_on())
+        self._do(self._resume())
 
     def wait_dropped(self, count: int = 1, *, within: float = 60) -> None:
         """Wait until at least `count` replies or requests were lost since the start."""
         wait_until(lambda: self.dropped >= count, within=within, what=f"{count} losses")
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -148,9 +148,9 @@ class LossyProxy:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.flow()
+        self.resume()
         self._do(self._refuse())
-        self._do(self._settle())
+        self._do(self._wait_for_tasks())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(60)
         self._loop.close()
@@ -161,10 +161,10 @@ class LossyProxy:
     async def _add(self, rule: _Rule) -> None:
         self._rules.append(rule)
 
-    async def _halt(self) -> None:
+    async def _stall(self) -> None:
         self._flowing.clear()
 
-    async def _go_on(self) -> None:
+    async def _resume(self) -> None:
         self._flowing.set()
 
     async def _listen(self) -> None:
@@ -172,7 +172,7 @@ class LossyProxy:
             self._listener = socket.create_server((HOST, self.port))
             self._listener.settimeout(0)
             self.port = self._listener.getsockname()[1]
-            self._loop.add_reader(self._listener, self._take, self._listener)
+            self._loop.add_reader(self._listener, self._accept_one, self._listener)
 
     async def _refuse(self) -> None:
         if self._listener is not None:
@@ -181,8 +181,8 @@ class LossyProxy:
             self._listener = None
         await self._cut()
 
-    def _take(self, listener: socket.socket) -> None:
-        """Accept here and now: asyncio's own server loses whom it accepts while it is closed."""
+    def _accept_one(self, listener: socket.socket) -> None:
+        """Accept directly: asyncio's own server leaks connections that arrive while it closes."""
         with contextlib.suppress(OSError):
             client, _ = listener.accept()
             client.settimeout(0)
@@ -194,33 +194,33 @@ class LossyProxy:
         for link in list(self._links):
             link.close()
 
-    async def _settle(self) -> None:
-        """Let every connection's task end before the loop does, also of those just taken."""
+    async def _wait_for_tasks(self) -> None:
+        """Let every connection's task end before the loop does, also of those just accepted."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(60):
                 while rest := asyncio.all_tasks() - {asyncio.current_task()}:
                     await self._cut()
                     await asyncio.wait(rest, timeout=0.1)
 
-    # ------------------------------------------------------------ the wire
+    # ------------------------------------------------------------ forwarding
 
     async def _serve(self, client: socket.socket) -> None:
         reader, writer = await asyncio.open_connection(sock=client)
         try:
-            back, forth = await asyncio.open_connection(HOST, self._target)
+            server_reader, server_writer = await asyncio.open_connection(HOST, self._target)
         except OSError:
             writer.close()
             return
-        link = _Link(client=writer, server=forth)
+        link = _Link(client=writer, server=server_writer)
         self._links.add(link)
         if self._listener is None:  # it came just before we were told to refuse
             link.close()
-        ways = [asyncio.create_task(self._requests(link, reader))]
-        ways.append(asyncio.create_task(self._replies(link, back)))
-        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        directions = [asyncio.create_task(self._requests(link, reader))]
+        directions.append(asyncio.create_task(self._replies(link, server_reader)))
+        await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
         link.close()
-        await asyncio.wait(ways)
-        for end in (writer, forth):
+        await asyncio.wait(directions)
+        for end in (writer, server_writer):
             with contextlib.suppress(OSError):
                 await end.wait_closed()
         self._links.discard(link)

@@ -1,8 +1,8 @@
-"""A master that is copied, and a Sentinel that promotes the copy: how writes are lost.
+"""A master, its replica and a Sentinel, for tests of failovers and lost writes.
 
 Replication is asynchronous. `cut` stops it in an instant and for certain, so that a test can say
-which writes a failover loses: freezing the replica would not do, what was sent to it already lies
-in its socket.
+which writes a failover loses: freezing the replica would not do, because the writes would still
+reach its socket buffer.
 """
 
 from __future__ import annotations
@@ -12,59 +12,59 @@ from typing import Self
 
 import redis
 
-from tests.servers import HOST, Server, Started
+from tests.servers import HOST, Server, Startable
 from tests.waiting import wait_until
 
-FOLLOWER = "follower"
-COPIED = {
-    "user": f"{FOLLOWER} on >{FOLLOWER} ~* &* +@all",
-    "masteruser": FOLLOWER,
-    "masterauth": FOLLOWER,
+REPLICA_USER = "follower"
+REPLICATION_SETTINGS = {
+    "user": f"{REPLICA_USER} on >{REPLICA_USER} ~* &* +@all",
+    "masteruser": REPLICA_USER,
+    "masterauth": REPLICA_USER,
     "repl_diskless_sync_delay": "0",
 }
-"""Replication has a user of its own, who can be locked out."""
+"""Replication has a user of its own, which can be locked out."""
 
 
 def cut(master: Server) -> None:
-    """From now on nothing that `master` writes reaches a replica, until `mend`."""
-    master.ask("ACL", "SETUSER", FOLLOWER, "off")
+    """From now on nothing that `master` writes reaches a replica, until `resume_replication`."""
+    master.ask("ACL", "SETUSER", REPLICA_USER, "off")
     master.ask("CLIENT", "KILL", "TYPE", "replica")
-    wait_until(lambda: follower_count(master) == 0, what="replication to stop")
+    wait_until(lambda: replica_count(master) == 0, what="replication to stop")
 
 
-def mend(master: Server) -> None:
+def resume_replication(master: Server) -> None:
     """Let replicas follow again, and wait until one does."""
-    master.ask("ACL", "SETUSER", FOLLOWER, "on")
-    wait_until(lambda: follower_count(master), what="replication to go on")
+    master.ask("ACL", "SETUSER", REPLICA_USER, "on")
+    wait_until(lambda: replica_count(master), what="replication to go on")
 
 
-def follower_count(master: Server) -> int:
-    """How many replicas a master has that follow it now."""
+def replica_count(master: Server) -> int:
+    """The number of replicas that are connected to a master."""
     role = master.ask("ROLE")
     return len(role[2]) if role[0] == b"master" else 0
 
 
 def is_master(server: Server) -> bool:
-    """Whether a server takes writes. One that changes its role hangs up on who asks."""
+    """Whether a server takes writes. One that changes its role closes its connections."""
     try:
         return server.is_running and server.ask("ROLE")[0] == b"master"
     except redis.ConnectionError:
         return False
 
 
-class Pair(Started):
-    """A master and its replica; nobody promotes by himself."""
+class Pair(Startable):
+    """A master and its replica, without automatic failover."""
 
     def __init__(self, binary: Path | None = None, /, **settings: str) -> None:
-        self.master = Server(binary, **COPIED | settings)
-        self.replica = Server(self.master.binary, **COPIED | settings)
+        self.master = Server(binary, **REPLICATION_SETTINGS | settings)
+        self.replica = Server(self.master.binary, **REPLICATION_SETTINGS | settings)
 
     def start(self) -> Self:
         """Start both and wait until the replica is up to date."""
         self.master.start()
         self.replica.settings["replicaof"] = f"{HOST} {self.master.port}"
         self.replica.start()
-        wait_until(lambda: follower_count(self.master) == 1, what="the replica to follow")
+        wait_until(lambda: replica_count(self.master) == 1, what="the replica to follow")
         return self
 
     def close(self) -> None:
@@ -74,7 +74,7 @@ class Pair(Started):
 
 
 class Sentinel(Server):
-    """A Sentinel alone (quorum 1) that watches `master` under the name `mymaster`."""
+    """A single Sentinel (quorum 1) that watches `master` under the name `mymaster`."""
 
     name = "mymaster"
 
@@ -99,8 +99,8 @@ class Sentinel(Server):
         return [str(conf), "--sentinel"]
 
 
-class Guarded(Pair):
-    """A pair and a Sentinel that promotes the replica when the master is gone for so long."""
+class SentinelGroup(Pair):
+    """A pair and a Sentinel that promotes the replica after `down_after_ms` without a master."""
 
     def __init__(
         self, binary: Path | None = None, /, *, down_after_ms: int = 1000, **settings: str
@@ -118,17 +118,17 @@ class Guarded(Pair):
         """Start the three and wait until the Sentinel has seen an up-to-date replica."""
         super().start()
         self.sentinel = Sentinel(self.master, down_after_ms=self._down_after_ms).start()
-        wait_until(self._is_known, what="the Sentinel to see the replica")
+        wait_until(self._replica_is_known, what="the Sentinel to see the replica")
         return self
 
     def current_master(self) -> tuple[str, int]:
-        """Whom the Sentinel names as master now: (host, port)."""
+        """The (host, port) of the master, according to the Sentinel."""
         assert self.sentinel is not None, "not started"
         host, port = self.sentinel.ask("SENTINEL", "GET-MASTER-ADDR-BY-NAME", Sentinel.name)
         return host.decode(), int(port)
 
     def fail_over(self) -> None:
-        """Kill the master (SIGKILL) and wait until its replica has its place.
+        """Kill the master (SIGKILL) and wait until its replica is promoted.
 
         A Sentinel that was stopped for two seconds does nothing for half a minute.
         """
@@ -141,7 +141,7 @@ class Guarded(Pair):
             self.sentinel.close()
         super().close()
 
-    def _is_known(self) -> bool:
+    def _replica_is_known(self) -> bool:
         assert self.sentinel is not None
         replicas = self.sentinel.ask("SENTINEL", "REPLICAS", Sentinel.name)
         return any(b"slave" in facts and b"ok" in facts for facts in replicas)

@@ -33,7 +33,7 @@ BUS_OFFSET = 10_000
 START_TRIES = 20
 
 # Asks the kernel for SIGKILL at the parent's death (PR_SET_PDEATHSIG), then becomes the program.
-_LEASH = """
+_DIE_WITH_PARENT = """
 import ctypes, os, sys
 if sys.platform == "linux":
     ctypes.CDLL(None).prctl(1, 9)
@@ -68,8 +68,10 @@ def any_binary() -> Path | None:
 
 def version_of(binary: Path) -> tuple[int, ...]:
     """What `redis-server --version` says, as (major, minor, patch)."""
-    said = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
-    digits = said.split("v=", 1)[1].split()[0]
+    output = subprocess.run(
+        [binary, "--version"], capture_output=True, text=True, check=True
+    ).stdout
+    digits = output.split("v=", 1)[1].split()[0]
     return tuple(int(part) for part in digits.split(".")[:3])
 
 
@@ -83,7 +85,7 @@ def free_port() -> int:
 
 
 def _own_ports() -> range:
-    """Those of this process, when tests run in several: none is lost over a restart."""
+    """The ports of this test process; no other takes one while its server restarts."""
     number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     processes = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
     return PORTS[number % processes :: processes]
@@ -99,17 +101,17 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def leashed(*command: str | Path) -> list[str]:
+def dying_with_parent(*command: str | Path) -> list[str]:
     """A command that cannot outlive this process (Linux). Start it from the main thread."""
-    leash = [sys.executable, "-I", "-S", "-c", _LEASH, str(os.getpid())]
-    return [*leash, *map(str, command)]
+    wrapper = [sys.executable, "-I", "-S", "-c", _DIE_WITH_PARENT, str(os.getpid())]
+    return [*wrapper, *map(str, command)]
 
 
-class Started:
-    """What is started and closed by a `with` block."""
+class Startable:
+    """Base class of servers that a `with` block starts and closes."""
 
     def start(self) -> Self:
-        """Start it and wait until it is of use."""
+        """Start it and wait until it is ready."""
         raise NotImplementedError
 
     def close(self) -> None:
@@ -123,7 +125,7 @@ class Started:
         self.close()
 
 
-class Server(Started):
+class Server(Startable):
     """One redis-server with its own folder and port. Use it as a context manager, or `close()`.
 
     `settings` are lines of redis.conf: `Server(maxmemory="20mb", appendonly="yes")`; an
@@ -141,7 +143,7 @@ class Server(Started):
         self.port = 0
         self._process: subprocess.Popen[bytes] | None = None
 
-    # ------------------------------------------------------------ life
+    # ------------------------------------------------------------ lifecycle
 
     def start(self) -> Self:
         """Start it and wait until it answers. The first start finds a port, which then stays."""
@@ -153,7 +155,7 @@ class Server(Started):
         raise RuntimeError(f"{self.binary} did not start:\n{self.log()}")
 
     def stop(self) -> None:
-        """Ask it to end (SIGTERM) and wait for that; one that does not listen is killed."""
+        """Ask it to end (SIGTERM) and wait for that; kill it after ten seconds."""
         if self._process is None:
             return
         self._process.send_signal(signal.SIGCONT)
@@ -165,7 +167,7 @@ class Server(Started):
         self._reap()
 
     def kill9(self) -> None:
-        """End it as a power cut would: SIGKILL, no last words."""
+        """Kill it with SIGKILL, so that it saves nothing."""
         if self._process is not None:
             self._process.kill()
             self._reap()
@@ -189,7 +191,7 @@ class Server(Started):
         self.stop()
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    # ------------------------------------------------------------ looks
+    # ------------------------------------------------------------ inspection
 
     @property
     def url(self) -> str:
@@ -223,11 +225,11 @@ class Server(Started):
         log = self.folder / "log"
         return log.read_text(errors="replace") if log.exists() else "(no log)"
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ internals
 
     def _started(self, port: int) -> bool:
         self._process = subprocess.Popen(
-            leashed(self.binary, *self._arguments(port)),
+            dying_with_parent(self.binary, *self._arguments(port)),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -248,12 +250,12 @@ class Server(Started):
         return [str(conf)]
 
     def _answers(self, port: int) -> bool:
-        """Whether our own process answers on `port`, and is done loading: strangers are about."""
+        """Whether this process, and not another, answers on `port` and has finished loading."""
         try:
-            said = ask(port, "INFO")
+            output = ask(port, "INFO")
         except (redis.ConnectionError, redis.TimeoutError):
             return False
-        return f"process_id:{self.pid}\r\n".encode() in said and b"\nloading:1\r" not in said
+        return f"process_id:{self.pid}\r\n".encode() in output and b"\nloading:1\r" not in output
 
     def _reap(self) -> None:
         if self._process is not None:
@@ -263,10 +265,10 @@ class Server(Started):
 
 def ask(port: int, *command: str | float | bytes) -> Any:
     """Send one command over a fresh connection and return the raw reply."""
-    line = redis.Connection(host=HOST, port=port, socket_timeout=30, protocol=2)
+    connection = redis.Connection(host=HOST, port=port, socket_timeout=30, protocol=2)
     try:
-        line.connect()
-        line.send_command(*command)
-        return line.read_response()
+        connection.connect()
+        connection.send_command(*command)
+        return connection.read_response()
     finally:
-        line.disconnect()
+        connection.disconnect()

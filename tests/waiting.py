@@ -1,6 +1,6 @@
 """Waiting for a condition with a deadline: the only synchronisation tests need.
 
-A deadline only ends what hangs, so it is far longer than anything takes on a busy machine.
+A deadline only ends a hung test, so it is far longer than anything takes on a busy machine.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ PAUSE_S = 0.01
 
 
 def wait_until(condition: Callable[[], T], *, within: float = 60, what: str = "") -> T:
-    """Ask `condition` until it answers something true, and return that.
+    """Poll `condition` until its value is true, and return that value.
 
     Fails the test after `within` seconds, naming `what` was waited for.
     """
@@ -34,14 +34,14 @@ async def wait_until_async(
 ) -> Any:
     """Like `wait_until` on an event loop; `condition` may be a coroutine function."""
     deadline = time.monotonic() + within
-    while not (answer := await _settled(condition())):
+    while not (answer := await _awaited(condition())):
         if time.monotonic() > deadline:
             _give_up(condition, within, what)
         await asyncio.sleep(PAUSE_S)
     return answer
 
 
-async def _settled(answer: Any) -> Any:
+async def _awaited(answer: Any) -> Any:
     return await answer if isawaitable(answer) else answer
 
 

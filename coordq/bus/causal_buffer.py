@@ -71,7 +71,7 @@ class _SkippedRange:
 class CausalBuffer(Generic[T]):
     """Messages of one consumer that wait for their predecessors.
 
-    sees: whether the consumer receives a channel. bound: how many messages may wait. patience_s:
+    sees: whether the consumer receives a channel. bound: how many messages may wait. timeout_s:
     how long each may wait. Beyond these limits, missing predecessors are given up.
     """
 
@@ -82,7 +82,7 @@ class CausalBuffer(Generic[T]):
         """Predecessors that were given up. The caller reports and removes them."""
         self._is_visible = is_subscribed
         self._bound = max_size
-        self._patience_s = timeout_s
+        self._timeout_s = timeout_s
         self._delivered: dict[Stream, int] = {}
         self._started: set[Stream] = set()
         """Streams with a released message. Others may have messages older than this consumer."""
@@ -137,7 +137,7 @@ class CausalBuffer(Generic[T]):
         """Release messages that waited too long."""
         while self._waiting:
             oldest = next(iter(self._waiting))
-            if now_s - oldest.since_s < self._patience_s:
+            if now_s - oldest.since_s < self._timeout_s:
                 break
             self._release_early(oldest, "timeout")
         return self._take_released()
@@ -145,7 +145,7 @@ class CausalBuffer(Generic[T]):
     def next_expiry_s(self) -> float | None:
         """When the next message will have waited too long; None if none waits."""
         for oldest in self._waiting:
-            return oldest.since_s + self._patience_s
+            return oldest.since_s + self._timeout_s
         return None
 
     def incomplete_channels(self) -> set[str]:

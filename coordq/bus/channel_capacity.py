@@ -9,9 +9,6 @@ from coordq.engine.call import Call
 from coordq.number_validation import whole
 from coordq.topics import check_pattern
 
-ENTRIES: Final = 10_000
-BYTES: Final = 32 * 1024 * 1024
-"""Defaults of a channel."""
 ENTRIES_MAX: Final = 100_000_000
 BYTES_MAX: Final = 2**40
 

@@ -25,12 +25,7 @@ class ExclusiveConsumerReply(NamedTuple):
 
 
 def acquire_exclusive_consumer(
-    shard: int,
-    group: str,
-    consumer: str,
-    *,
-    lease_s: float = LEASE_S,
-    channels: Sequence[str] = (),
+    shard: int, group: str, consumer: str, *, lease_s: float = LEASE_S, channels: Sequence[str] = ()
 ) -> Call[ExclusiveConsumerReply]:
     """Reserve a group for another `lease_s` seconds, or end the reservation with 0.
 

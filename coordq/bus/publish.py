@@ -41,15 +41,15 @@ def publish(
     args: list[Argument] = [nonce, mode]
     run_lengths: list[int] = []
     stream, amount_at = ("", ""), 0
-    for parcel in messages:
-        if (parcel.channel, parcel.lane) != stream:
-            stream = parcel.channel, parcel.lane
+    for message in messages:
+        if (message.channel, message.lane) != stream:
+            stream = message.channel, message.lane
             amount_at = len(args) + 2
-            args += (parcel.channel, parcel.lane, 0)
+            args += (message.channel, message.lane, 0)
             run_lengths.append(0)
         run_lengths[-1] += 1
         args[amount_at] = run_lengths[-1]
-        args += (parcel.expires_ms, parcel.header, parcel.body)
+        args += (message.expires_ms, message.header, message.body)
 
     def read(reply: Any) -> list[PublishReply]:
         numbers = [int(word) for word in reply.split()]

@@ -118,12 +118,15 @@ def _read_groups(reply: Any) -> tuple[str, list[GroupView]]:
 
 
 def _read_group_view(reply: Any) -> GroupView | None:
-    name, text, places, held, figures, readers = reply
+    name, text, places, held, figures, consumers = reply
     group = read_group(name.decode(), text)
     if group is None:
         return None
     values = dict(zip(figures[::2], figures[1::2], strict=True))
-    seen = {readers[at].decode(): round(float(readers[at + 1])) for at in range(0, len(readers), 2)}
+    seen = {
+        consumers[at].decode(): round(float(consumers[at + 1]))
+        for at in range(0, len(consumers), 2)
+    }
     counts = {figure: int(values.get(figure.encode(), 0)) for figure in FIGURES}
     return GroupView(group, places, held, counts, seen)
 
@@ -136,15 +139,15 @@ def merge_groups(views: Iterable[GroupView]) -> list[GroupView]:
         if known is None:
             merged[view.name] = view
             continue
-        readers = {
-            reader: max(known.consumers.get(reader, 0), view.consumers.get(reader, 0))
-            for reader in {**known.consumers, **view.consumers}
+        consumers = {
+            consumer: max(known.consumers.get(consumer, 0), view.consumers.get(consumer, 0))
+            for consumer in {**known.consumers, **view.consumers}
         }
         merged[view.name] = GroupView(
             known.group,
             known.unread_streams + view.unread_streams,
             known.in_flight + view.in_flight,
             {figure: known.counters[figure] + view.counters[figure] for figure in FIGURES},
-            readers,
+            consumers,
         )
     return [merged[name] for name in sorted(merged)]

@@ -25,9 +25,9 @@ class Reply(NamedTuple):
     body: Any
 
 
-def reply_address(shard: int, asker: str) -> str:
+def reply_address(shard: int, requester: str) -> str:
     """The value of `Message.reply_to`."""
-    return f"{shard}:{asker}"
+    return f"{shard}:{requester}"
 
 
 def reply(
@@ -38,12 +38,12 @@ def reply(
     number: from 1, counted for each request. kind: "part" if more will follow; "error" for a body
     {"code", "message"}.
     """
-    shard, _, asker = message.reply_to.partition(":")
-    if not asker or not shard.isdecimal():
+    shard, _, requester = message.reply_to.partition(":")
+    if not requester or not shard.isdecimal():
         raise InvalidMessage(
             f"Message {message.id} is not a request: nobody waits for a reply to it."
         )
-    args = (nonce, asker, message.id, number, kind, sender, bodies.dump(body))
+    args = (nonce, requester, message.id, number, kind, sender, bodies.dump(body))
     return Call("bus/reply", int(shard), args, int)
 
 

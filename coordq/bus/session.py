@@ -99,7 +99,7 @@ def open_session(
 
 
 def update_participants(
-    session_id: str, verb: str, name: str, *, role: str = "", history: bool = False
+    session_id: str, action: str, name: str, *, role: str = "", history: bool = False
 ) -> Call[int]:
     """Let an agent join (j) or leave (l), or invite it (i). Returns the number of the last turn.
 
@@ -114,7 +114,7 @@ def update_participants(
         _check_reply(session_id, outcome, detail)
         return int(detail)
 
-    args = (session_id, verb, name, role, int(history))
+    args = (session_id, action, name, role, int(history))
     return Call("session/update_participants", shard_of(session_id), args, read)
 
 
@@ -155,7 +155,7 @@ def answer(message: Message, body: Any, speaker: str, *, nonce: str) -> Call[Sen
     Raises InvalidMessage, PayloadTooLarge; the reply of Redis as `append_turn`.
     """
     session_id = message.channel[1:]
-    said = encode_message(
+    encoded = encode_message(
         message.channel,
         body,
         sender=speaker,
@@ -163,8 +163,8 @@ def answer(message: Message, body: Any, speaker: str, *, nonce: str) -> Call[Sen
         correlation_id=message.id,
         shard=shard_of(session_id),
     )
-    asker = message.reply_to.partition(":")[2]
-    return append_turn(session_id, speaker, said, nonce=nonce, answers=(asker, message.id))
+    requester = message.reply_to.partition(":")[2]
+    return append_turn(session_id, speaker, encoded, nonce=nonce, answers=(requester, message.id))
 
 
 def reply_to(

@@ -21,7 +21,7 @@ class PendingConnection:
     async def _open(self) -> AsyncClient:
         return AsyncClient(
             await open_async_engine(
-                self._url, namespace=self._namespace, patience_s=self._redis_timeout
+                self._url, namespace=self._namespace, redis_timeout_s=self._redis_timeout
             )
         )
 

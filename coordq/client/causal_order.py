@@ -222,7 +222,7 @@ def _conflict(group: ConsumerGroup, reply: ExclusiveConsumerReply) -> Conflict:
         f"Group {group.name!r} is consumed in causal order by {reply.owner!r}: two consumers "
         "cannot keep an order. Close that one, or use another group.",
         group=group.name,
-        reader=reply.owner,
+        consumer=reply.owner,
     )
 
 

@@ -21,4 +21,4 @@ def connect(
     Raises InvalidURL, RedisUnreachable, RedisAccessDenied, ServerTooOld, EvictionEnabled,
     SchemaMismatch.
     """
-    return Client(open_engine(url, namespace=namespace, patience_s=redis_timeout))
+    return Client(open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout))

@@ -19,7 +19,7 @@ from coordq.similarity.embedder import Embedding
 from coordq.similarity.lexical import LexicalEmbedder
 from coordq.similarity.word_vectors import WordVectors
 
-FRESH_S: Final = 1.0
+MAX_AGE_S: Final = 1.0
 """The directory is updated when it is older."""
 
 
@@ -75,7 +75,7 @@ class RegistryRouter:
         """Returns whether to update the directory now. Only one caller at a time gets True."""
         with self._lock:
             now_s = monotonic()
-            if not self._agents or now_s - self._updated_s < FRESH_S:
+            if not self._agents or now_s - self._updated_s < MAX_AGE_S:
                 return False
             if self._seen is not None:  # the first time, all callers wait for the agents
                 self._updated_s = now_s
@@ -95,8 +95,8 @@ class RegistryRouter:
                 router, declared, seen = self.current, self._declared, self._seen
             now = (self.directory.revision, reachable)
             if now != seen:
-                said = dict(_describe(view) for view in views if view.name in reachable)
-                routes = {name: texts for name, texts in said.items() if texts}
+                phrases_by_agent = dict(_describe(view) for view in views if view.name in reachable)
+                routes = {name: texts for name, texts in phrases_by_agent.items() if texts}
                 router.update({**routes, **declared}, router.version + 1)
             with self._lock:
                 if router is self.current:  # else `configure` was called meanwhile

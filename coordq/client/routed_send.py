@@ -14,13 +14,7 @@ from coordq.bus.channel import mailbox
 from coordq.client import request_reply, topology_check
 from coordq.client.operations import agents, publish
 from coordq.client.operations.operation import Operation
-from coordq.errors import (
-    AgentNotFound,
-    ChannelFull,
-    InvalidMessage,
-    NoRoute,
-    TopologyDenied,
-)
+from coordq.errors import AgentNotFound, ChannelFull, InvalidMessage, NoRoute, TopologyDenied
 from coordq.fleet.agents.directory import AWAY
 from coordq.fleet.agents.recommend import CLOSED, HALF_OPEN, HALF_OPEN_FACTOR, OPEN
 from coordq.fleet.topology.access import AccessView
@@ -255,8 +249,8 @@ class RoutedSend:
         envelope = self.request.envelope
         if self._topology is not None:
             envelope = topology_check.allowed(self._topology, channel, envelope)
-        parcel = publish.new_message(where[1], channel, self.request.body, envelope)
-        return (yield from publish.publish_messages(*where, [parcel], self.request.policy))[0]
+        message = publish.new_message(where[1], channel, self.request.body, envelope)
+        return (yield from publish.publish_messages(*where, [message], self.request.policy))[0]
 
     def _reasons(self, one: RouteCandidate, decision: RouteDecision) -> tuple[str, ...]:
         agent = self._directory.get(one.route)

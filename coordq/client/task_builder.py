@@ -100,7 +100,7 @@ def _check_options(options_of_item: Mapping[Any, Any]) -> Mapping[str, Any]:
             raise InvalidOption(f"There is no option {option!r}: options are text.", option=option)
         if option == "depends_on":
             raise InvalidOption(
-                "depends_on= is said for all that enqueue_many is given: enqueue this one by "
+                "depends_on= applies to all tasks of an enqueue_many: enqueue this one by "
                 "itself, or make a flow.",
                 option=option,
             )

@@ -104,11 +104,11 @@ class AsyncRedisPyConnection:
 class AsyncEngine:
     """A namespace on a Redis server, for one event loop. Made by `open_async_engine`."""
 
-    def __init__(self, address: RedisURL, *, patience_s: float | None, name: str) -> None:
+    def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
         self.address = address
         self.namespace = address.namespace
         self.shards = 1
-        self.patience_s = patience_s
+        self.redis_timeout_s = redis_timeout_s
         self._name = name
         self._encoder = CommandEncoder(address.namespace)
         self._locator: ServerLocator | None = None
@@ -294,7 +294,7 @@ class DedicatedConnection:
             reply = await retry_until_connected_async(
                 lambda: self._run_script(call, packed),
                 where=self._engine.address.shown,
-                patience_s=self._engine.patience_s,
+                redis_timeout_s=self._engine.redis_timeout_s,
             )
         return call.read(reply)
 
@@ -309,7 +309,7 @@ class DedicatedConnection:
             return await retry_until_connected_async(
                 lambda: self._round_trip(packed, name, timeout_s),
                 where=self._engine.address.shown,
-                patience_s=self._engine.patience_s,
+                redis_timeout_s=self._engine.redis_timeout_s,
             )
 
     async def attempt(self, *commands: tuple[Argument, ...]) -> list[Any] | None:
@@ -349,7 +349,7 @@ class DedicatedConnection:
         try:
             return await self._run_once(call, packed)
         except NoScriptError:
-            return await self._run_once(call, self._engine.encoder.pack_whole(call))
+            return await self._run_once(call, self._engine.encoder.pack_eval(call))
 
     async def _run_once(self, call: Call[Any], packed: bytes) -> Any:
         reply = await self._round_trip(packed, call.script)
@@ -403,11 +403,13 @@ async def open_async_engine(
     url: str | None = None,
     *,
     namespace: str | None = None,
-    patience_s: float | None = 10.0,
+    redis_timeout_s: float | None = 10.0,
     name: str = "coordq",
 ) -> AsyncEngine:
     """Open a namespace for the running event loop; arguments and errors as in `open_engine`."""
-    engine = AsyncEngine(parse(url, namespace=namespace), patience_s=patience_s, name=name)
+    engine = AsyncEngine(
+        parse(url, namespace=namespace), redis_timeout_s=redis_timeout_s, name=name
+    )
     try:
         await engine.greet()
     except BaseException:

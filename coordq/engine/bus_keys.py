@@ -13,12 +13,12 @@ def channel(root: str, channel: str) -> str:
     return f"{root}bus:ch:{channel}"
 
 
-def on(root: str, channel: str) -> str:
+def channel_groups(root: str, channel: str) -> str:
     """The groups of a channel: HASH of group to +, or - while it is being removed."""
     return f"{root}bus:channel-groups:{channel}"
 
 
-def done(root: str, channel: str) -> str:
+def pending_acks(root: str, channel: str) -> str:
     """How many groups have not acknowledged an entry: HASH, for entries of several groups."""
     return f"{root}bus:pending-acks:{channel}"
 
@@ -63,12 +63,12 @@ def group(root: str, group: str) -> str:
     return f"{root}bus:g:{group}"
 
 
-def heads(root: str, group: str) -> str:
+def unread_index(root: str, group: str) -> str:
     """Streams with something unread for a group, in order: ZSET."""
     return f"{root}bus:unread-index:{group}"
 
 
-def held(root: str, group: str) -> str:
+def in_flight(root: str, group: str) -> str:
     """Messages that a group's consumers hold: ZSET of `<stream> <entry>`, score = until when."""
     return f"{root}bus:in-flight:{group}"
 
@@ -88,14 +88,14 @@ def consumer_heartbeats(root: str) -> str:
     return f"{root}bus:consumer-heartbeats"
 
 
-def alone(root: str, group: str) -> str:
+def exclusive_consumer(root: str, group: str) -> str:
     """The only consumer of a group, for causal order: STRING, expires."""
     return f"{root}bus:exclusive-consumer:{group}"
 
 
-def last_receive(root: str, reader: str) -> str:
+def last_receive(root: str, consumer: str) -> str:
     """The last messages of a consumer, for repeated calls: STRING, expires."""
-    return f"{root}bus:last-receive:{reader}"
+    return f"{root}bus:last-receive:{consumer}"
 
 
 def dead(root: str) -> str:
@@ -103,14 +103,14 @@ def dead(root: str) -> str:
     return f"{root}bus:dead"
 
 
-def sent(root: str, nonce: str) -> str:
+def call_nonce(root: str, nonce: str) -> str:
     """The reply of a call, for repeated calls: STRING, expires."""
     return f"{root}bus:call-nonce:{nonce}"
 
 
-def replies(root: str, asker: str) -> str:
+def replies(root: str, requester: str) -> str:
     """Replies to a client's requests: STREAM, capped, expires."""
-    return f"{root}bus:replies:{asker}"
+    return f"{root}bus:replies:{requester}"
 
 
 def session(root: str, session_id: str) -> str:

@@ -27,7 +27,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from coordq.clock import monotonic
-from coordq.engine import embedded_data_dir as home
+from coordq.engine import embedded_data_dir as data_dir
 from coordq.engine import embedded_watchdog
 from coordq.engine.embedded_data_dir import default_path
 from coordq.engine.embedded_start import start
@@ -105,7 +105,7 @@ def attach(path: Path | None = None, *, timeout: float = TIMEOUT_S) -> ServerHan
     Raises EmbeddedServerFailed: there is no usable program, the directory is not ours, or the
     server does not start or does not answer. The message says which, and where the log is.
     """
-    handle = ServerHandle(default_path() if path is None else home.prepare(path))
+    handle = ServerHandle(default_path() if path is None else data_dir.prepare(path))
     handle._renew(_join_or_start(handle.path, timeout))  # noqa: SLF001 - same file
     return handle
 
@@ -117,7 +117,7 @@ def ensure(handle: ServerHandle, *, timeout: float = TIMEOUT_S) -> None:
     """
     if handle.closed:
         raise EmbeddedServerFailed(f"the connection to {handle.path} was closed", path=handle.path)
-    handle._renew(_join_or_start(home.prepare(handle.path), timeout))  # noqa: SLF001 - same file
+    handle._renew(_join_or_start(data_dir.prepare(handle.path), timeout))  # noqa: SLF001 - same file
 
 
 # ------------------------------------------------------------------ start and join
@@ -141,7 +141,7 @@ def _join_or_start(directory: Path, timeout: float) -> _RunningServer:
     except EmbeddedServerFailed:
         raise
     except OSError as error:
-        raise home.unusable(directory, error) from error
+        raise data_dir.unusable(directory, error) from error
     if running is None:
         raise _restart_loop_error(directory, timeout)
     return running
@@ -153,14 +153,14 @@ def _try_once(directory: Path, timeout: float) -> _RunningServer | None:
         with _start_lock(directory, timeout):
             clients = _join(directory)
             cleanup.callback(os.close, clients)
-            socket_path = home.socket_of(directory)
+            socket_path = data_dir.socket_of(directory)
             is_running = embedded_watchdog.is_locked(str(directory / embedded_watchdog.SERVER))
             starting = None if is_running else start(directory, socket_path)
         if _answers(directory, socket_path, timeout):
             cleanup.pop_all()
             if starting is not None:
-                home.record_version(directory, starting.binary.version)
-            return _RunningServer(clients, socket_path, home.server_pid(directory))
+                data_dir.record_version(directory, starting.binary.version)
+            return _RunningServer(clients, socket_path, data_dir.server_pid(directory))
         if starting is not None and not starting.was_ready():
             raise starting.died()
     return None
@@ -229,13 +229,13 @@ def _lock_error(directory: Path, timeout: float) -> EmbeddedServerFailed:
 
 
 def _no_answer_error(directory: Path, socket_path: Path, timeout: float) -> EmbeddedServerFailed:
-    pid = home.server_pid(directory)
+    pid = data_dir.server_pid(directory)
     return EmbeddedServerFailed(
         f"the embedded server in {directory} runs (pid {pid}) but has not answered at "
-        f"{socket_path} for {timeout:g} s. Its log: {directory / home.LOG}. "
+        f"{socket_path} for {timeout:g} s. Its log: {directory / data_dir.LOG}. "
         f"If it hangs, `kill {pid}` and try again.",
         path=directory,
-        log=directory / home.LOG,
+        log=directory / data_dir.LOG,
         pid=pid,
     )
 
@@ -243,7 +243,7 @@ def _no_answer_error(directory: Path, socket_path: Path, timeout: float) -> Embe
 def _restart_loop_error(directory: Path, timeout: float) -> EmbeddedServerFailed:
     return EmbeddedServerFailed(
         f"the embedded server in {directory} has been dying and starting for {timeout:g} s. "
-        f"Its log: {directory / home.LOG}.",
+        f"Its log: {directory / data_dir.LOG}.",
         path=directory,
-        log=directory / home.LOG,
+        log=directory / data_dir.LOG,
     )

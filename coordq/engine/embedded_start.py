@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from coordq.engine import embedded_data_dir as home
+from coordq.engine import embedded_data_dir as data_dir
 from coordq.engine import embedded_watchdog
 from coordq.engine.redis_binary import RedisBinary, find_binary, format_version
 from coordq.errors import EmbeddedServerFailed
@@ -29,12 +29,12 @@ class StartingServer:
 
     def was_ready(self) -> bool:
         """Whether it was ready before it ended: then it was killed, and can be started again."""
-        return _READY in home.last_words(self.directory, self.log_from)
+        return _READY in data_dir.last_words(self.directory, self.log_from)
 
     def died(self) -> EmbeddedServerFailed:
         """The error for a server that ended instead of starting."""
-        log = self.directory / home.LOG
-        output = home.last_words(self.directory, self.log_from) or "nothing"
+        log = self.directory / data_dir.LOG
+        output = data_dir.last_words(self.directory, self.log_from) or "nothing"
         return EmbeddedServerFailed(
             f"the embedded server in {self.directory} ended right after its start "
             f"({self.binary.path}, {format_version(self.binary.version)}). "
@@ -51,8 +51,8 @@ def start(directory: Path, socket: Path) -> StartingServer | None:
 
     On return the server holds `server.lock`, but does not answer yet.
     """
-    binary = find_binary(at_least=home.oldest_usable(directory))
-    log, log_from = home.open_log(directory)
+    binary = find_binary(at_least=data_dir.oldest_usable(directory))
+    log, log_from = data_dir.open_log(directory)
     try:
         exit_code = subprocess.run(
             [*_watchdog_command(), directory, socket, *_server_command(binary, directory, socket)],
@@ -92,7 +92,7 @@ def _server_command(binary: RedisBinary, directory: Path, socket: Path) -> list[
         "unixsocket": socket,
         "unixsocketperm": "700",
         "dir": directory,
-        "logfile": directory / home.LOG,
+        "logfile": directory / data_dir.LOG,
         "loglevel": "notice",
         "appendonly": "yes",
         "appendfsync": "everysec",

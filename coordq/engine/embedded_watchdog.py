@@ -42,7 +42,7 @@ BUSY = 3
 """Exit code: another server holds `server.lock`."""
 
 _BUSY_TRIES = 100
-_PATIENCE_S = 10
+_STOP_TIMEOUT_S = 10
 _PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
 
 
@@ -236,12 +236,12 @@ class _Watchdog:
 
     def _stop(self) -> None:
         """Ask the server to write its data and exit; kill it if that takes too long."""
-        for _ in range(_PATIENCE_S):
+        for _ in range(_STOP_TIMEOUT_S):
             self._signal(signal.SIGTERM)
             if self.ended.acquire(timeout=1):
                 return
         self._signal(signal.SIGKILL)
-        self.ended.acquire(timeout=_PATIENCE_S)
+        self.ended.acquire(timeout=_STOP_TIMEOUT_S)
 
     def _signal(self, number: int) -> None:
         if self.ended.locked():

@@ -23,7 +23,7 @@ def payload(root: str, task_id: str) -> str:
     return f"{root}p:{task_id}"
 
 
-def line(root: str, queue: str, line: str) -> str:
+def ready_list(root: str, queue: str, line: str) -> str:
     """Ready tasks of one priority and route, and of one tenant if they have one: LIST."""
     return f"{root}ready:{queue}:{line}"
 
@@ -48,7 +48,7 @@ def tenant_starts(root: str) -> str:
     return f"{root}tenant-starts"
 
 
-def heads(root: str, queue: str) -> str:
+def ready_index(root: str, queue: str) -> str:
     """The ready lists of a queue that hold tasks, ranked by their first task: ZSET."""
     return f"{root}ready-index:{queue}"
 
@@ -153,22 +153,22 @@ def progress(root: str, task_id: str) -> str:
     return f"{root}progress:{task_id}"
 
 
-def saved(root: str, task_id: str) -> str:
+def checkpoint(root: str, task_id: str) -> str:
     """What a task keeps from one run to the next: HASH, see lua/lib/checkpoints.lua."""
     return f"{root}checkpoint:{task_id}"
 
 
-def kids(root: str, task_id: str) -> str:
+def children(root: str, task_id: str) -> str:
     """Edges from a task, or from a flow to its first tasks: LIST, see lua/lib/edge_rules.lua."""
     return f"{root}children:{task_id}"
 
 
-def need(root: str, task_id: str) -> str:
+def pending_parents(root: str, task_id: str) -> str:
     """What a task with several parents waits for: HASH, see lua/lib/edge_rules.lua."""
     return f"{root}pending-parents:{task_id}"
 
 
-def listening(root: str, name: str) -> str:
+def signal_waiters(root: str, name: str) -> str:
     """Tasks that wait for a signal: ZSET of ids, score = since when, in microseconds."""
     return f"{root}signal-waiters:{name}"
 
@@ -238,7 +238,7 @@ def report(root: str, part: str) -> str:
     return f"{root}report:{part}"
 
 
-def roster(root: str) -> str:
+def member_list(root: str) -> str:
     """The workers of the fleet: HASH, name to JSON; shard 0 only."""
     return f"{root}members"
 
@@ -248,7 +248,7 @@ def policy(root: str) -> str:
     return f"{root}policy"
 
 
-def readonly(root: str) -> str:
+def read_only(root: str) -> str:
     """Exists while the fleet is read-only: STRING, who and why; may expire."""
     return f"{root}read-only"
 
@@ -263,7 +263,7 @@ def pauses(root: str) -> str:
     return f"{root}pauses"
 
 
-def holders(root: str, slot: str) -> str:
+def slots(root: str, slot: str) -> str:
     """Tasks that hold a slot of a limit: ZSET of ids, score = birth in milliseconds."""
     return f"{root}slots:{slot}"
 
@@ -283,12 +283,12 @@ def spent(root: str, slot: str) -> str:
     return f"{root}spent:{slot}"
 
 
-def park(root: str, slot: str) -> str:
+def limit_waiting(root: str, slot: str) -> str:
     """Ready tasks that a limit does not let start yet: ZSET of entries of ready lists."""
     return f"{root}limit-waiting:{slot}"
 
 
-def parks(root: str) -> str:
+def limits_with_waiting(root: str) -> str:
     """Slots of limits that tasks wait for: SET."""
     return f"{root}limits-with-waiting"
 
@@ -343,7 +343,7 @@ def flows_ended(root: str) -> str:
     return f"{root}flows:ended"
 
 
-def rippling(root: str) -> str:
+def edge_progress(root: str) -> str:
     """Ended tasks whose edges are still being fired, and how far that is: HASH."""
     return f"{root}edge-progress"
 
@@ -353,7 +353,7 @@ def waiting(root: str) -> str:
     return f"{root}waiting"
 
 
-def pace(root: str) -> str:
+def task_durations(root: str) -> str:
     """Durations of tasks in flows, by task name: HASH of <name>:n and <name>:ms."""
     return f"{root}task-durations"
 
@@ -363,7 +363,7 @@ def topology(root: str) -> str:
     return f"{root}topology"
 
 
-def topology_past(root: str) -> str:
+def topology_history(root: str) -> str:
     """The last versions of the topology: LIST, capped; shard 0 only."""
     return f"{root}topology:past"
 

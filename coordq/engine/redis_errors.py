@@ -100,10 +100,10 @@ def _read_only_error(text: str) -> ReadOnly | None:
     if not text.startswith("STOPPED "):
         return None
     kind, since_ms, who, reason = (*text.split(" ", 4)[1:], "", "", "", "")[:4]
-    said = f"set by operator {who}" if kind == "operator" else f"set by its leader, {who}"
+    set_by = f"set by operator {who}" if kind == "operator" else f"set by its leader, {who}"
     why = f": {reason}" if reason else ""
     return ReadOnly(
-        f"The fleet is read-only, {said}{why}. Try again later, enqueue with force (--force), or "
+        f"The fleet is read-only, {set_by}{why}. Try again later, enqueue with force (--force), or "
         "end it with `coordq fleet read-only off`.",
         by=kind,
         who=who,

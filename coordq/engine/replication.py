@@ -25,7 +25,6 @@ T = TypeVar("T")
 WAIT_S: Final = 1.0
 """How long a replica may take. A healthy one needs milliseconds."""
 WRITE_TTL_MS: Final = 1000
-ROLE: Final = pack(("ROLE",))
 
 
 def replicated(call: Call[T], confirm: Callable[[T, bool], T]) -> Call[T]:

@@ -61,10 +61,9 @@ class StaticLocator:
     def __init__(self, address: RedisURL) -> None:
         options = parse_url(address.url)
         given = options.pop("connection_class", None)
-        kind = {
-            redis.UnixDomainSocketConnection: "unix",
-            redis.SSLConnection: "ssl",
-        }.get(given, "tcp")
+        kind = {redis.UnixDomainSocketConnection: "unix", redis.SSLConnection: "ssl"}.get(
+            given, "tcp"
+        )
         self._endpoint = Endpoint(kind, options)
 
     def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:

@@ -1,7 +1,7 @@
 """The sync engine: runs calls on the server that holds their shard.
 
 It is thread-safe: each call takes a connection for its shard from a pool. A forked child starts
-with an empty pool. A lost connection is replaced and the call repeated, for up to `patience_s`
+with an empty pool. A lost connection is replaced and the call repeated, for up to `redis_timeout_s`
 seconds.
 """
 
@@ -75,11 +75,11 @@ class RedisPyConnection:
 class Engine:
     """A namespace on a Redis server. Made by `open_engine`."""
 
-    def __init__(self, address: RedisURL, *, patience_s: float | None, name: str) -> None:
+    def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
         self.address = address
         self.namespace = address.namespace
         self.shards = 1
-        self.patience_s = patience_s
+        self.redis_timeout_s = redis_timeout_s
         self._name = name
         self._encoder = CommandEncoder(address.namespace)
         self._locator: ServerLocator | None = (
@@ -105,7 +105,7 @@ class Engine:
             reply = retry_until_connected(
                 lambda: self._run_script(call, packed, refresh=True),
                 where=self.address.shown,
-                patience_s=self.patience_s,
+                redis_timeout_s=self.redis_timeout_s,
             )
         return call.read(reply)
 
@@ -143,7 +143,7 @@ class Engine:
             return execute_once(refresh=False)
         except ConnectionLost:
             return retry_until_connected(
-                execute_once, where=self.address.shown, patience_s=self.patience_s
+                execute_once, where=self.address.shown, redis_timeout_s=self.redis_timeout_s
             )
 
     # -- one exchange --------------------------------------------------------------------------
@@ -153,7 +153,7 @@ class Engine:
             return self._run_once(self._get_connection(call.shard, refresh=refresh), call, packed)
         except NoScriptError:
             return self._run_once(
-                self._get_connection(call.shard), call, self._encoder.pack_whole(call)
+                self._get_connection(call.shard), call, self._encoder.pack_eval(call)
             )
 
     def _run_once(self, connection: ServerConnection, call: Call[Any], packed: bytes) -> Any:
@@ -329,15 +329,15 @@ def open_engine(
     url: str | None = None,
     *,
     namespace: str | None = None,
-    patience_s: float | None = 10.0,
+    redis_timeout_s: float | None = 10.0,
     name: str = "coordq",
 ) -> Engine:
     """Open a namespace. See `coordq.engine.redis_url` for what `url` may be.
 
-    patience_s: how long a call is repeated after a lost connection; None for ever. Raises
+    redis_timeout_s: how long a call is repeated after a lost connection; None for ever. Raises
     InvalidURL, RedisUnreachable, RedisAccessDenied, ServerTooOld, EvictionEnabled, SchemaMismatch.
     """
-    engine = Engine(parse(url, namespace=namespace), patience_s=patience_s, name=name)
+    engine = Engine(parse(url, namespace=namespace), redis_timeout_s=redis_timeout_s, name=name)
     try:
         engine.greet()
     except BaseException:

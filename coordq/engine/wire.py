@@ -48,7 +48,7 @@ class CommandEncoder:
         """`call` as an EVALSHA. Raises InvalidArguments for text that is not Unicode."""
         return pack(self._command_start(call.script, call.shard) + call.args)
 
-    def pack_whole(self, call: Call[Any]) -> bytes:
+    def pack_eval(self, call: Call[Any]) -> bytes:
         """`call` as an EVAL, for a server that does not have the script."""
         loaded = scripts.load(call.script)
         loaded.check(len(call.args))

@@ -125,9 +125,7 @@ def _strong(needs: ConsensusRequirements) -> ConsensusAdvice:
     """The strategy for one order of decisions, by the number of agents."""
     if needs.independent and needs.agents >= 2 * _voters_needed(needs):
         return _hierarchical(
-            needs,
-            "independent-groups",
-            "groups may decide alone, so no decision needs all agents",
+            needs, "independent-groups", "groups may decide alone, so no decision needs all agents"
         )
     if needs.agents <= SINGLE_LEADER_MAX:
         return _raft(needs)

@@ -18,7 +18,7 @@ from coordq.fleet.agents import stats
 from coordq.fleet.agents.stats import whole_or_zero as _whole
 
 WINDOW_S: Final = 60.0
-COUNTERS: Final = ("enqueued", "succeeded", "failed", "cancelled", "retried", "lapsed")
+COUNTERS: Final = ("enqueued", "succeeded", "failed", "cancelled", "retried", "reclaimed")
 """The counters of a queue."""
 ENDINGS: Final = ("succeeded", "failed", "cancelled")
 PERCENTILES: Final = (50, 95, 99)

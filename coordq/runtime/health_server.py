@@ -78,7 +78,7 @@ class HealthServer:
         method, _, rest = request.decode("latin-1").partition(" ")
         path, _, query = rest.split(" ", 1)[0].partition("?")
         if method in {"GET", "HEAD"}:
-            status, facts = await self._look(path, query)
+            status, facts = await self._answer_for(path, query)
         else:
             status, facts = 405, {}
         body = json.dumps(facts or {"error": _REASONS[status]}).encode() + b"\n"
@@ -88,7 +88,7 @@ class HealthServer:
         )
         return head.encode() + (b"" if method == "HEAD" else body)
 
-    async def _look(self, path: str, query: str) -> tuple[int, dict[str, Any]]:
+    async def _answer_for(self, path: str, query: str) -> tuple[int, dict[str, Any]]:
         if path in {"/healthz", "/readyz"}:
             facts = self._facts()
             return 200 if facts["healthy" if path == "/healthz" else "ready"] else 503, facts

@@ -90,12 +90,7 @@ class SignalResult:
 
 
 def send_signal(
-    shard: int,
-    name: str,
-    value: Any = None,
-    *,
-    ttl: float | timedelta = 0,
-    nonce: str,
+    shard: int, name: str, value: Any = None, *, ttl: float | timedelta = 0, nonce: str
 ) -> Call[SignalResult]:
     """Send a signal to up to 100 tasks of a shard that wait for `name`.
 

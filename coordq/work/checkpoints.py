@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 from coordq.engine.call import Call
 from coordq.ids import shard_of
-
-SAVED_MAX: Final = 500
-"""Tasks in one call."""
 
 
 def checkpoint(claim_key: str, state: bytes) -> Call[bool]:

@@ -109,7 +109,7 @@ def can_serve(route: str, names: Collection[str], role: str, capabilities: Colle
 def read_claim(task_id: bytes, record: bytes) -> Claim:
     """Read the record of a task that was just claimed."""
     status, spec, args, *_ = record.split(b"\n", 3)
-    version, fence, attempt, strikes, rest = status[1:].split(b" ", 4)
+    version, fence, attempt, crashes, rest = status[1:].split(b" ", 4)
     text_id = task_id.decode()
     token = fence.decode()
     return Claim(
@@ -117,7 +117,7 @@ def read_claim(task_id: bytes, record: bytes) -> Claim:
         int(token),
         int(version),
         int(attempt),
-        int(strikes),
+        int(crashes),
         read_spec(spec),
         args,
         f"{text_id}|{token}",

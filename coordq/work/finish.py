@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine.call import Argument, Call
+from coordq.wording import format_decimal
 from coordq.work.claim import NO_CLAIM, ClaimRequest, ClaimResult, read_claim_result
-from coordq.work.number_format import format_number
 
 OUTCOMES_MAX: Final = 200
 LETTERS: Final = {
@@ -66,7 +66,7 @@ def finish(
     for outcome in outcomes:
         letter = LETTERS[outcome.kind]
         args += (
-            letter if outcome.units is None else f"{letter} {format_number(outcome.units)}",
+            letter if outcome.units is None else f"{letter} {format_decimal(outcome.units)}",
             f"{outcome.id}|{outcome.fence}",
             outcome.delay_ms,
             outcome.body,

@@ -80,10 +80,10 @@ def heartbeat(shard: int, request: HeartbeatRequest) -> Call[HeartbeatReply]:
     """Send one heartbeat. It extends the leases of all claims that are still held."""
 
     def read(reply: Any) -> HeartbeatReply:
-        known, lapse_in_ms, lost, cancelled, now_ms = reply
+        known, expires_in_ms, lost, cancelled, now_ms = reply
         return HeartbeatReply(
             known != 0,
-            lapse_in_ms,
+            expires_in_ms,
             tuple(member.decode() for member in lost),
             tuple(member.decode() for member in cancelled),
             now_ms,
@@ -102,7 +102,7 @@ def heartbeat(shard: int, request: HeartbeatRequest) -> Call[HeartbeatReply]:
 
 @dataclass(frozen=True, slots=True)
 class BriefHeartbeatReply:
-    """Redis's reply to a brief heartbeat. Unless it is `well`, a full `heartbeat` must follow."""
+    """Redis's reply to a brief heartbeat. Unless it is `ok`, a full `heartbeat` must follow."""
 
     ok: bool
     """The worker is registered; and, if asked for, its info exists, and no task is cancelled and no
@@ -159,10 +159,10 @@ def read_brief_reply(
         return BriefHeartbeatReply(ok=True, claims_missing=short)
     info_renewed, oldest, cancels, redis_time = status
     now_ms = read_time(redis_time)
-    lapse_in_ms = math.ceil(float(oldest[1]) - now_ms) if oldest else None
-    well = bool(info_renewed) and not cancels and (lapse_in_ms is None or lapse_in_ms > 0)
+    expires_in_ms = math.ceil(float(oldest[1]) - now_ms) if oldest else None
+    ok = bool(info_renewed) and not cancels and (expires_in_ms is None or expires_in_ms > 0)
     return BriefHeartbeatReply(
-        well, short, detailed=True, lease_expires_in_ms=lapse_in_ms, now_ms=now_ms
+        ok, short, detailed=True, lease_expires_in_ms=expires_in_ms, now_ms=now_ms
     )
 
 
@@ -213,8 +213,5 @@ def release(
     """
     args: tuple[Argument, ...] = (reason, " ".join(claimants), *claim_keys)
     return Call(
-        "work/release",
-        shard,
-        args,
-        lambda reply: tuple(member.decode() for member in reply),
+        "work/release", shard, args, lambda reply: tuple(member.decode() for member in reply)
     )

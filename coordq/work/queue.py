@@ -41,7 +41,7 @@ class Queue(JSONFields):
     failed: int
     cancelled: int
     retried: int
-    lapsed: int
+    reclaimed: int
     oldest_ready_ms: int | None
     """Age of the oldest ready task; None: nothing is ready."""
 
@@ -93,7 +93,7 @@ _COUNTERS: Final = (
     "failed",
     "cancelled",
     "retried",
-    "lapsed",
+    "reclaimed",
 )
 
 

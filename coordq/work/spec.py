@@ -24,7 +24,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
-from coordq.work.number_format import format_number
+from coordq.wording import format_decimal
 
 if TYPE_CHECKING:
     from coordq.work.handlers.backoff import Backoff
@@ -125,7 +125,7 @@ def write_spec(spec: TaskSpec) -> str:
         "c": f"{spec.schedule}@{spec.occurrence_ms}" if spec.schedule else "",
         "T": spec.tenant,
         "l": ",".join(spec.limits),
-        "C": "" if spec.cost == 1 else format_number(spec.cost),
+        "C": "" if spec.cost == 1 else format_decimal(spec.cost),
         "f": spec.flow,
         "e": ",".join(spec.edges),
         "k": spec.fallback,

@@ -85,7 +85,7 @@ NEXT: Final[dict[TaskState, dict[str, TaskState]]] = {
         "snooze": TaskState.SCHEDULED,
         "release": TaskState.READY,
         "crash": TaskState.READY,
-        "lapse": TaskState.READY,
+        "reclaim": TaskState.READY,
         "suspend": TaskState.SUSPENDED,
         "fail": TaskState.FAILED,
         "poison": TaskState.FAILED,

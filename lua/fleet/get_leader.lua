@@ -3,8 +3,8 @@ fleet/get_leader: returns the leader and the other supervisors; shard 0 only.
 
 KEYS[1]  root      prefix of every key of the shard
 
-Returns  {{name, epoch, left_ms, since_ms, settings}, {supervisor, heard_ms, info, ...}, now_ms}
-         the first is {} when nobody leads; heard_ms: the supervisor's last call; those that were silent for four of
+Returns  {{name, epoch, left_ms, since_ms, settings}, {supervisor, last_seen_ms, info, ...}, now_ms}
+         the first is {} when nobody leads; last_seen_ms: the supervisor's last call; those that were silent for four of
          their leases are not listed
 ]]
 --- @include lib/clock

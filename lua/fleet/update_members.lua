@@ -8,7 +8,7 @@ ARGV[2]  memory    JSON: the rest of the failure detector's state; "" to keep wh
 ARGV[3...]         changes, each:
          verb      add | set | dead | drop
          worker    its name
-         heard_ms  its last heartbeat that the leader has seen
+         last_seen_ms  its last heartbeat that the leader has seen
          member    JSON, stored in HASH members
 
 Returns  {result, ...}  ok
@@ -26,21 +26,21 @@ if refused then return refused end
 local members_key, workers = KEYS[1] .. 'members', KEYS[1] .. 'workers'
 local replies = {}
 
-local function remove_if_silent(worker, heard_ms)
+local function remove_if_silent(worker, last_seen_ms)
   local beat = redis.call('ZSCORE', workers, worker)
-  if beat and tonumber(beat) > tonumber(heard_ms) then return false end
+  if beat and tonumber(beat) > tonumber(last_seen_ms) then return false end
   redis.call('ZREM', workers, worker)
   redis.call('DEL', KEYS[1] .. 'worker:' .. worker)
   return true
 end
 
-local function change(verb, worker, heard_ms, member)
+local function change(verb, worker, last_seen_ms, member)
   if verb == 'drop' then
     redis.call('HDEL', members_key, worker)
     return 'ok'
   end
   if verb ~= 'add' and redis.call('HEXISTS', members_key, worker) == 0 then return 'unknown' end
-  if verb == 'dead' and not remove_if_silent(worker, heard_ms) then return 'alive' end
+  if verb == 'dead' and not remove_if_silent(worker, last_seen_ms) then return 'alive' end
   redis.call('HSET', members_key, worker, member)
   return 'ok'
 end

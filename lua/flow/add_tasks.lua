@@ -35,7 +35,7 @@ A parent that has ended counts at once. Only waiting tasks can be given a parent
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/read_only
 --- @include lib/add_flow_tasks

@@ -21,7 +21,7 @@ order, so those that one page releases are cancelled by a later one.
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 --- @include lib/cancel

@@ -11,7 +11,7 @@ ARGV[5]  words     the reason for people, on one line
 
 Returns  1 an event "flow-stuck" was written; 0 it was written before, or the flow has changed
 
-The field knot of the flow is "<moved> <sign> <words>". It counts until the flow changes.
+The field stuck of the flow is "<moved> <sign> <words>". It counts until the flow changes.
 ]]
 --- @include lib/epoch
 --- @include lib/event
@@ -23,8 +23,8 @@ if refused then return refused end
 local moved = redis.call('ZSCORE', KEYS[1] .. 'flows:open', ARGV[2])
 if not moved or tonumber(moved) ~= tonumber(ARGV[3]) then return 0 end
 local key, prefix = KEYS[1] .. 'flow:' .. ARGV[2], ARGV[3] .. ' ' .. ARGV[4] .. ' '
-local reported = redis.call('HGET', key, 'knot')
+local reported = redis.call('HGET', key, 'stuck')
 if reported and string.sub(reported, 1, #prefix) == prefix then return 0 end
-redis.call('HSET', key, 'knot', prefix .. ARGV[5])
+redis.call('HSET', key, 'stuck', prefix .. ARGV[5])
 add_leader_event(ARGV[1] ~= '' and ARGV[1] or '0', 'flow-stuck', ARGV[2], ARGV[5])
 return 1

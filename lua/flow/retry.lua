@@ -24,7 +24,7 @@ its nonce.
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 local flow, nonce, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local key = KEYS[1] .. 'flow:' .. flow

@@ -21,7 +21,7 @@ Returns  "ok"      also when an earlier call did it
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/read_only
 local flow, total = ARGV[1], tonumber(ARGV[3])

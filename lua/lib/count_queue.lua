@@ -8,7 +8,7 @@ only a hint, and the record decides. A task may have several entries in its list
 -- comes back: a task that leaves `ready` and returns to it has been started.
 local function queue_token(queue)
   local values = redis.call('HMGET', KEYS[1] .. 'queue:' .. queue, 'ready', 'scheduled', 'running', 'bytes',
-    'enqueued', 'started', 'succeeded', 'failed', 'cancelled', 'retried', 'lapsed', 'parked', 'invited')
+    'enqueued', 'started', 'succeeded', 'failed', 'cancelled', 'retried', 'reclaimed', 'parked', 'invited')
   for i = 1, 13 do values[i] = values[i] or '0' end
   return table.concat(values, ' '), values
 end

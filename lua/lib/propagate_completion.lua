@@ -17,7 +17,7 @@ anyway. A child that fails because of it passes it on to its own children. A fai
 flow fail: field unhandled of flow:<id>.
 ]]
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 
 local function make_flows()
 --- @include lib/resolve_edges

@@ -6,7 +6,7 @@ HASH queue:<name>
              when tenants do not take turns
   wanted     when a producer last found the queue full, in milliseconds
   ready, scheduled, running, bytes (spec and arguments of waiting tasks): current values
-  enqueued, started, succeeded, failed, cancelled, retried, lapsed (expired leases), parked (had to wait for
+  enqueued, started, succeeded, failed, cancelled, retried, reclaimed (expired leases), parked (had to wait for
   a limit), invited (became ready again after that): totals since the queue was first used
 
 Changes of counters are collected during a call and written once. The settings are one field, so that a

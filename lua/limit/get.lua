@@ -21,7 +21,7 @@ Returns  {now_ms, {slot, own, text, paused_ms, held, spent, waiting, starts, wak
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 local MOST = 1000
 local limits = get_limits()

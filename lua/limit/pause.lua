@@ -16,7 +16,7 @@ it was ended by 0, those of other keys need limit/release_waiting.
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 local slot, ms = ARGV[1], tonumber(ARGV[2])
 -- first, as Redis allows it at maxmemory: an operator must be able to act when Redis is full

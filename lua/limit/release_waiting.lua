@@ -13,7 +13,7 @@ Returns  the next cursor; "0" when all have been looked at
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 local name = ARGV[1]
 -- first, as Redis allows it at maxmemory: a full Redis must be able to drain

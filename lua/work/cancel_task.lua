@@ -17,7 +17,7 @@ Returns  {"cancelled"}          it was not running, and has ended
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 --- @include lib/cancel

@@ -20,7 +20,7 @@ Returns  {{id, record, ...}, next_due_ms, more, routes}
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
 local function claim()
 --- @include lib/finalize_task

@@ -21,7 +21,7 @@ Returns  {"ok", id, record}
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 --- @include lib/grant_claims

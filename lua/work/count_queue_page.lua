@@ -22,7 +22,7 @@ time remove entries at the other side: while the token stays the same no entry i
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/count_queue
 local PAGE = 500
 local queue, from = ARGV[1], ARGV[4]

@@ -19,7 +19,7 @@ of each of a hundred limits are looked at.
 --- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/read_only
 -- Sheds the youngest task of a list; returns its bytes, or nil when the list was empty.

@@ -30,7 +30,7 @@ allows at maxmemory, and then it allows all that follows in the script.
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 -- In a function of its own: see "What a call costs" in lua/README.md.
 local function finish()
 --- @include lib/suspend

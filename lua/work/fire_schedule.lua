@@ -34,7 +34,7 @@ local requests_at, make_room = 10, nil
 --- @include lib/leader_event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 --- @include lib/cancel

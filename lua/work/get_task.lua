@@ -21,7 +21,7 @@ Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fiel
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/limit_slots
 local id = ARGV[1]
 local text = redis.call('GET', KEYS[1] .. 't:' .. id)

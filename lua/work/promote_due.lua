@@ -15,7 +15,7 @@ Returns  {handled, next_due_ms}
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 local refused = stale_epoch_error(ARGV[1])

@@ -17,7 +17,7 @@ Running tasks continue. Tasks that wait for others, or are suspended, are in no 
 --- @include lib/ready_lists
 --- @include lib/ready_index
 --- @include lib/all_ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 local name, limit, cancelled = ARGV[1], tonumber(ARGV[2]), 0

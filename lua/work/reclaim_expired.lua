@@ -20,7 +20,7 @@ ended, that counts as a crash. Workers that were silent for a day are removed.
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
 local FORGOTTEN_MS = 86400000
@@ -48,7 +48,7 @@ for i = 1, #expired, 2 do
   local id = string.sub(member, 1, 22)
   local task = load_record(id)
   if task and task.state == 'r' and task.fence == string.sub(member, 24) then
-    change_counter(task.queue, 'lapsed', 1)
+    change_counter(task.queue, 'reclaimed', 1)
     release_claim(task, 'lease-expired', not was_alive(string.match(task.worker, '^[^/]+'), tonumber(expired[i + 1])))
     reclaimed = reclaimed + 1
   end

@@ -21,7 +21,7 @@ Each counter is checked by itself: the running tasks of a large queue can be cou
 --- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/all_ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/repair
 --- @include lib/count_queue
 --- @include lib/repair_counters

@@ -14,7 +14,7 @@ Returns  {claim, ...}  those that were released; the others were no longer held
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
 local crash = ARGV[1] == 'crash'

@@ -20,7 +20,7 @@ living worker runs twice. What it claims after a page was read is left to the ne
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/release_claim
 local PAGE = 500

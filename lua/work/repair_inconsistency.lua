@@ -13,7 +13,7 @@ ARGV[3...]         suspects, at most 1000, each: kind, subject
          due       a member: whether it has a task that still waits for it
          dead      an id: whether it is a dead letter
          cancel    an id: whether it is running
-         payload, saved, need, kids  an id: whether its task exists
+         payload, saved, need, children  an id: whether its task exists
          flow      an id: whether its counters are right, unless it has more than 20,000 tasks, and whether
                    the right indexes list it
          left      <id> <token> <open>: whether so many tasks of a flow are unfinished, see flow/count_unfinished_page
@@ -39,7 +39,7 @@ step, by the record of its task.
 --- @include lib/queue
 --- @include lib/ready_lists
 --- @include lib/ready_index
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
 --- @include lib/release_claim
@@ -61,7 +61,7 @@ local repairs = {
   left = repair_counted_flow,
   saved = repair_leftover('checkpoint:', 'what was kept by a task that there is not'),
   need = repair_leftover('pending-parents:', 'what a task needed that there is not'),
-  kids = repair_leftover('children:', 'edges from a task that there is not'),
+  children = repair_leftover('children:', 'edges from a task that there is not'),
 }
 for at = 3, #ARGV, 2 do repairs[ARGV[at]](ARGV[at + 1]) end
 flush_changes()

@@ -18,7 +18,7 @@ were told of its first end, and are not told of the next. A step without a handl
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/finalize_task
 -- Starts its timeouts again, and takes its unique key back unless another task has it.
 local function reset_options(task)

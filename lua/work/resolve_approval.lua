@@ -22,7 +22,7 @@ Returns  {"ok"}                 the task continues; a step has ended
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/suspend
 --- @include lib/finalize_task
 local REMEMBERED_MS = 60000

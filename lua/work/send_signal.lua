@@ -20,7 +20,7 @@ stored under the nonce.
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/suspend
 --- @include lib/finalize_task
 local waits = get_waits()

@@ -20,7 +20,7 @@ Returns  {unchanged, {queue, problem, ...}}  unchanged: 0 when the queue has cha
 --- @include lib/event
 --- @include lib/queue
 --- @include lib/ready_lists
---- @include lib/ready
+--- @include lib/make_ready
 --- @include lib/repair
 --- @include lib/count_queue
 --- @include lib/repair_counters

@@ -56,8 +56,8 @@ def _registered(client: Client) -> Figures:
             "agents": [{"name": _name(number), "role": "", "tasks": ["job"]} for number in numbers],
             "by_agent": {_name(number): _done(number) for number in numbers},
         }
-        pulse = HeartbeatRequest(name, (), json.dumps(info).encode(), lease_ms=600_000)
-        client.engine.run(heartbeat(0, pulse))
+        request = HeartbeatRequest(name, (), json.dumps(info).encode(), lease_ms=600_000)
+        client.engine.run(heartbeat(0, request))
         profiles = {
             _name(number): make_profile(
                 _name(number),

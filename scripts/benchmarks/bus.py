@@ -30,7 +30,7 @@ from coordq.bus.receive import Settlement, ack_and_receive, settle_all
 from coordq.client.client import Client, connect
 
 MESSAGES: Final = 200_000
-"""Enough for a second or more, so that the time between the starts of two readers has little
+"""Enough for a second or more, so that the time between the starts of two consumers has little
 effect."""
 RATE: Final = 1_000
 PACED_S: Final = 8
@@ -153,10 +153,10 @@ def _mesh_us(server: BenchmarkServer, agents: int) -> tuple[float, float]:
 def _take_all(client: Client, groups: list[str], nonces: Any) -> int:
     """Receives and acknowledges everything, as one worker that hosts all agents."""
     settled: list[Settlement] = []
-    seen, reader = 0, uuid4().hex
+    seen, consumer = 0, uuid4().hex
     while True:
         call = ack_and_receive(
-            0, reader, groups, limit=READ, nonce=next(nonces), settlements=settled
+            0, consumer, groups, limit=READ, nonce=next(nonces), settlements=settled
         )
         given = client.engine.run(call).entries
         if not given:
@@ -203,7 +203,7 @@ def _alarm(arguments: tuple[str, float]) -> int:
 
 
 def _overflow(server: BenchmarkServer) -> Figures:
-    """Two processes fill a channel whose reader is ten times slower, until everything is read."""
+    """Two processes fill a channel whose consumer is ten times slower, until everything is read."""
     waits: list[float] = []
     read, most = 0, 0
     with connect(server.url) as client, client.bus.subscribe("bench.*", group="g") as messages:

@@ -13,7 +13,7 @@ from coordq.client.client import Client
 
 BATCH: Final = 500
 READ: Final = 100
-"""How many messages a reader receives at once."""
+"""How many messages a consumer receives at once."""
 TOPIC: Final = "bench.topic"
 _PAYLOAD: Final = "x" * 100
 _SPAWN: Final = multiprocessing.get_context("spawn")

@@ -27,7 +27,7 @@ from coordq.work.handlers.context import Context
 FOLDER: Final = "PARTITION_FOLDER"
 MARGIN_MS: Final = 200
 """The time between an event in Redis and its line in a journal."""
-PATIENCE_S: Final = 2.0
+REDIS_TIMEOUT_S: Final = 2.0
 RETRY_S: Final = 0.2
 BLOCKING_SHARE: Final = 0.1
 agent = Agent("partition")
@@ -93,7 +93,7 @@ def produce(url: str, side: str, durability: str, rate: float, seed: int) -> Non
 def _connect(url: str) -> coordq.Client:
     while True:
         try:
-            return coordq.connect(url, redis_timeout=PATIENCE_S)
+            return coordq.connect(url, redis_timeout=REDIS_TIMEOUT_S)
         except CoordqError:
             time.sleep(RETRY_S)
 

@@ -10,19 +10,25 @@ from time import thread_time
 from typing import Final
 
 from benchmarks.redis_server import BenchmarkServer
+from benchmarks.routing_data import (
+    CacheEvaluation,
+    each_wording,
+    evaluate_cache,
+    held_out,
+    request_stream,
+    tuning_set,
+)
 from benchmarks.tasks import Figures
 from coordq import clock
 from coordq.fleet.semantic.cache import RouteCacheOptions
 from coordq.fleet.semantic.decision import RouteDecision
-from coordq.fleet.semantic.evaluation import CacheEvaluation, judge, judge_stream
+from coordq.fleet.semantic.evaluation import evaluate_router
 from coordq.fleet.semantic.evaluation_set import (
     HARD,
     REQUESTS,
     UNMATCHED,
     LabelledSet,
     LabelledText,
-    held_out,
-    shipped,
 )
 from coordq.fleet.semantic.router import SemanticRouter
 from coordq.similarity.embedder import available, choose
@@ -52,10 +58,10 @@ def routing(_server: BenchmarkServer) -> Figures:
 
     All figures but one use texts that nothing was tuned with.
     """
-    tuned, held = shipped(), held_out()
+    tuned, held = tuning_set(), held_out()
     figures: Figures = {}
     for name in available():
-        by_tuned = judge(SemanticRouter(tuned.file.routes, embedder=name), tuned.texts)
+        by_tuned = evaluate_router(SemanticRouter(tuned.file.routes, embedder=name), tuned.texts)
         measured = {
             "right of the 375 texts it was tuned by, %": by_tuned.accuracy * 100,
             **_accuracy(name, held),
@@ -67,7 +73,7 @@ def routing(_server: BenchmarkServer) -> Figures:
 
 
 def _accuracy(name: str, held: LabelledSet) -> Figures:
-    verdict = judge(SemanticRouter(held.file.routes, embedder=name), held.texts)
+    verdict = evaluate_router(SemanticRouter(held.file.routes, embedder=name), held.texts)
     kinds = verdict.by_kind
     return {
         f"held out: right of all {verdict.texts}, %": verdict.accuracy * 100,
@@ -89,12 +95,12 @@ def _stream(name: str, held: LabelledSet) -> Figures:
             texts: Iterable[LabelledText], caching: RouteCacheOptions = caching
         ) -> CacheEvaluation:
             routes = held.file.routes
-            return judge_stream(
+            return evaluate_cache(
                 SemanticRouter(routes, embedder=name, fallback="desk", caching=caching), texts
             )
 
-        streams = [evaluate(held.stream(STREAM, seed)) for seed in range(STREAMS)]
-        rewordings = [evaluate(held.wordings(seed)) for seed in range(STREAMS)]
+        streams = [evaluate(request_stream(held, STREAM, seed)) for seed in range(STREAMS)]
+        rewordings = [evaluate(each_wording(held, seed)) for seed in range(STREAMS)]
         at = f"at {similarity}"
         figures |= {
             f"held out: hits {at}, %": _share(streams, "hits", "texts"),
@@ -122,7 +128,7 @@ def _speed(name: str, labelled: LabelledSet) -> Figures:
         routes, embedder=name, caching=RouteCacheOptions(check_every=0, margin=0)
     )
     built_s = clock.monotonic() - start
-    texts = [one.text for one in islice(labelled.stream(STREAM, seed=5), _TEXTS)]
+    texts = [one.text for one in islice(request_stream(labelled, STREAM, seed=5), _TEXTS)]
     uncached = _timed(texts, lambda text: router.route(text, fresh=True))
     for text in texts:
         router.route(text)

@@ -15,7 +15,7 @@ from benchmarks.noop_worker import SLOT
 from chaos.system import process_tree
 from coordq import clock
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 _TARGET = Path(__file__).with_name("noop_worker.py")
 
 
@@ -37,7 +37,7 @@ class RunTimesFile:
 
     def wait_for(self, amount: int) -> list[tuple[float, int]]:
         """Returns the records once `amount` tasks have run. Raises TimeoutError."""
-        deadline = clock.monotonic() + PATIENCE_S
+        deadline = clock.monotonic() + TIMEOUT_S
         while len(records := self.records()) < amount:
             if clock.monotonic() > deadline:
                 raise TimeoutError(f"only {len(records)} of {amount} tasks ran")

@@ -9,7 +9,7 @@ from typing import Final
 from chaos.fault_schedule import BY_NAME, Fault, Targets, schedule
 from chaos.planted_bugs import BUGS
 from coordq.errors import InvalidOption
-from coordq.runtime.ranges import check_range
+from coordq.runtime.setting_ranges import check_range
 from coordq.work.options import DURABILITY
 
 ENGINES: Final = ("single", "sentinel")

@@ -17,7 +17,9 @@ from coordq.fleet.leader_events import add_leader_events
 def write_as_stale_leader(url: str, namespace: str) -> str:
     """Writes under the epoch before the last: "refused", "accepted", or why neither."""
     try:
-        with open_engine(url, namespace=namespace, patience_s=5.0, name="stale-leader") as engine:
+        with open_engine(
+            url, namespace=namespace, redis_timeout_s=5.0, name="stale-leader"
+        ) as engine:
             epoch = int(engine.execute(0, "GET", keys.epoch(keys.root(namespace, 0))) or 0)
             if not epoch:
                 return "no leader was ever known"

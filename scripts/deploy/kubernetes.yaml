@@ -22,7 +22,7 @@ spec:
     metadata:
       labels: { app: coordq-worker }
     spec:
-      # TERM, then so long to finish what runs: longer than the drain timeout and 8 s to give back
+      # longer than the drain timeout plus the 8 s that releasing unfinished tasks may take
       terminationGracePeriodSeconds: 75
       containers:
         - name: worker
@@ -35,7 +35,7 @@ spec:
             - name: COORDQ_WORKER_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
-            # what fails together: pods of one node are told apart from a crash of one
+            # the failure domain: it tells a lost node from the crash of one pod
             - name: COORDQ_WORKER_ZONE
               valueFrom:
                 fieldRef: { fieldPath: spec.nodeName }
@@ -54,8 +54,8 @@ spec:
           readinessProbe:
             httpGet: { path: /readyz, port: health }
             periodSeconds: 5
-          # not healthy is also a worker whose Redis is away: starting it again would not help that,
-          # so only a minute of it counts
+          # a worker is also unhealthy while Redis is unreachable, where a restart does not help,
+          # so the probe must fail for a minute
           livenessProbe:
             httpGet: { path: /healthz, port: health }
             periodSeconds: 10
@@ -85,7 +85,7 @@ spec:
     spec:
       # TERM hands over at once
       terminationGracePeriodSeconds: 10
-      # not both on the node that fails
+      # on different nodes
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -124,7 +124,7 @@ spec:
             runAsUser: 999
             capabilities: { drop: ["ALL"] }
 ---
-# Where KEDA asks how much there is to do; either supervisor answers.
+# KEDA reads the backlog here; either supervisor answers.
 apiVersion: v1
 kind: Service
 metadata:
@@ -134,7 +134,7 @@ spec:
   ports:
     - { name: health, port: 8071, targetPort: health }
 ---
-# `load` is what could run now and what does, so workers are not taken away from long tasks. One
+# `load` counts ready and running tasks, so workers are not taken away from long tasks. One
 # worker for each 32 of it: two processes of 16 slots. With queues of their own, one ScaledObject for
 # each Deployment, and ?queue=mail,news behind the URL.
 apiVersion: keda.sh/v1alpha1
@@ -148,7 +148,7 @@ spec:
   maxReplicaCount: 20
   pollingInterval: 15
   cooldownPeriod: 120
-  # when no supervisor answers, keep what works
+  # when no supervisor answers, keep some workers
   fallback:
     failureThreshold: 3
     replicas: 4

@@ -13,7 +13,7 @@ from coordq.work.flow.plan import FlowPlan
 
 def edges(plan: FlowPlan) -> dict[str, int]:
     """The number of parents of each step, by key, in order."""
-    return {node.key: len(node.parents) for node in plan.steps}
+    return {step.key: len(step.parents) for step in plan.steps}
 
 
 def test_a_fan_is_ten_thousand_tasks_in_a_hundred_stages() -> None:

@@ -7,12 +7,14 @@ import pytest
 from benchmarks import routing
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
-from coordq.fleet.semantic.evaluation_set import shipped
+from benchmarks.routing_data import (
+    tuning_set,
+)
 
 
 def test_a_thousand_routes_have_phrases_of_their_own() -> None:
     """Else a search would be over less than is said."""
-    routes = routing.many(shipped(), routing.ROUTES)
+    routes = routing.many(tuning_set(), routing.ROUTES)
 
     assert len(routes) == 1000
     assert len({text for texts in routes.values() for text in texts}) == 3000

@@ -63,23 +63,23 @@ class BusShard:
         self, channel: str, *bodies: Any, mode: str = "wait", **options: Any
     ) -> list[PublishReply]:
         """Publish messages to one channel."""
-        parcels = [encode_message(channel, body, **options) for body in bodies]
-        return self.publish_all(parcels, mode=mode)
+        outgoing = [encode_message(channel, body, **options) for body in bodies]
+        return self.publish_all(outgoing, mode=mode)
 
     def publish_all(
-        self, parcels: Sequence[OutgoingMessage], mode: str = "wait"
+        self, outgoing: Sequence[OutgoingMessage], mode: str = "wait"
     ) -> list[PublishReply]:
         """Publish messages in one call."""
         replies: list[PublishReply] = self.run(
-            publish(self.shard, parcels, mode=mode, nonce=nonce())
+            publish(self.shard, outgoing, mode=mode, nonce=nonce())
         )
         return replies
 
     def receive(
-        self, *names: str, want: int = 100, reader: str = "r1", **options: Any
+        self, *names: str, want: int = 100, consumer: str = "r1", **options: Any
     ) -> ReceiveResult:
         """Receive messages of some groups."""
-        call = ack_and_receive(self.shard, reader, names, limit=want, nonce=nonce(), **options)
+        call = ack_and_receive(self.shard, consumer, names, limit=want, nonce=nonce(), **options)
         result: ReceiveResult = self.run(call)
         return result
 
@@ -87,13 +87,15 @@ class BusShard:
         """Receive messages, and return their bodies."""
         return [each.message().body for each in self.receive(*names, **options).entries]
 
-    def settle(self, verdict: str, *given: ReceivedEntry, reader: str = "r1", **more: Any) -> None:
+    def settle(
+        self, verdict: str, *given: ReceivedEntry, consumer: str = "r1", **more: Any
+    ) -> None:
         """Settle messages with one verdict."""
-        self.receive(want=0, reader=reader, settlements=settle_all(verdict, given, **more))
+        self.receive(want=0, consumer=consumer, settlements=settle_all(verdict, given, **more))
 
-    def ack(self, *given: ReceivedEntry, reader: str = "r1") -> None:
+    def ack(self, *given: ReceivedEntry, consumer: str = "r1") -> None:
         """Acknowledge messages."""
-        self.settle("a", *given, reader=reader)
+        self.settle("a", *given, consumer=consumer)
 
     def cleanup(self, cursor: str = "") -> list[BusCleanupPage]:
         """Clean up all pages."""
@@ -204,7 +206,7 @@ class BusShard:
         for session_id in self._names_after("bus:participants:"):
             self._audit_session(session_id, held)
         for group in {*held, *self._names_after("bus:in-flight:")}:
-            members = self.execute("ZRANGE", bus_keys.held(self.root, group), 0, -1)
+            members = self.execute("ZRANGE", bus_keys.in_flight(self.root, group), 0, -1)
             native = {m.decode() for m in members if not m.startswith(b"e")}
             assert native == held.get(group, set()), group
 
@@ -212,7 +214,7 @@ class BusShard:
         return [name.removeprefix(self.root + head) for name in self.keys_of_shard(f"{head}*")]
 
     def _audit_channel(self, name: str, held: dict[str, set[str]]) -> None:
-        on = self.execute("HGETALL", bus_keys.on(self.root, name))
+        on = self.execute("HGETALL", bus_keys.channel_groups(self.root, name))
         bound = [group.decode() for group in on[::2]]
         size = 0
         for lane in "cnl":
@@ -227,13 +229,13 @@ class BusShard:
         turns = self.execute("XRANGE", bus_keys.stream(self.root, place), "-", "+")
         last = int(self.execute("HGET", bus_keys.session(self.root, session_id), "turn"))
         assert [entry for entry, _ in turns] == [b"%d-0" % n for n in range(1, last + 1)]
-        on = self.execute("HGETALL", bus_keys.on(self.root, f"~{session_id}"))
+        on = self.execute("HGETALL", bus_keys.channel_groups(self.root, f"~{session_id}"))
         for group in (name.decode() for name in on[::2]):
             pending, unread = self.pending(place, group), self.unread(place, group)
             assert len(pending) <= 1, "one turn at a time"
             held.setdefault(group, set()).update(f"{place} {entry}" for entry in pending)
             if unread and not pending:
-                heads = self.execute("ZRANGE", bus_keys.heads(self.root, group), 0, -1)
+                heads = self.execute("ZRANGE", bus_keys.unread_index(self.root, group), 0, -1)
                 known = {entry.decode(): fields for entry, fields in turns}
                 own = all(group[1:].encode() in known[entry][-2:] for entry in unread)
                 assert own or place.encode() in heads, (group, place)
@@ -246,12 +248,14 @@ class BusShard:
             for entry in (*pending, *unread):
                 unsettled[entry] = unsettled.get(entry, 0) + 1
             if unread and not self._ordered(group):
-                heads = self.execute("ZRANGE", bus_keys.heads(self.root, group), 0, -1)
+                heads = self.execute("ZRANGE", bus_keys.unread_index(self.root, group), 0, -1)
                 assert place.encode() in heads, (group, place)
         entries = self.execute("XRANGE", bus_keys.stream(self.root, place), "-", "+")
         assert {entry.decode() for entry, _ in entries} == set(unsettled), place
         for entry, amount in unsettled.items():
-            left = self.execute("HGET", bus_keys.done(self.root, place[1:]), place[0] + entry)
+            left = self.execute(
+                "HGET", bus_keys.pending_acks(self.root, place[1:]), place[0] + entry
+            )
             assert int(left or 1) == amount, (place, entry)
         return sum(ENTRY_BYTES + _size(fields) for _, fields in entries)
 

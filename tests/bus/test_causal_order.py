@@ -271,7 +271,7 @@ def test_clocks_are_decoded_as_they_were_encoded(history: list[Step]) -> None:
 
 def test_the_size_of_a_clock_is_limited() -> None:
     """The latest predecessors are kept."""
-    consumer = CausalContext("reader")
+    consumer = CausalContext("consumer")
     for number in range(500):
         channel = f"{number:0>200}"
         consumer.saw(ReceivedMessage(channel, CausalClock("p" * 49, number + 1, {})))

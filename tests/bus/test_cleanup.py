@@ -138,13 +138,13 @@ def test_messages_of_a_dead_consumer_are_kept(bus: BusShard) -> None:
     """Redis deletes pending entries together with a consumer, so it is removed last."""
     bus.new_group("g", "t.*", visibility=3600)
     bus.publish("t.x", 1)
-    bus.receive("g", reader="lost")
+    bus.receive("g", consumer="lost")
     bus.pass_time(2 * MINUTE_MS)
-    bus.receive("g", reader="alive", want=0)
+    bus.receive("g", consumer="alive", want=0)
 
     struck = [page.removed_consumers for page in bus.cleanup()]
     assert sum(struck) == 0
-    assert [each.attempt for each in bus.receive("g", reader="alive").entries] == [2]
+    assert [each.attempt for each in bus.receive("g", consumer="alive").entries] == [2]
     struck = [page.removed_consumers for page in bus.cleanup()]
 
     assert sum(struck) == 1
@@ -173,7 +173,7 @@ def test_lost_index_entries_are_restored(bus: BusShard) -> None:
     """Otherwise nobody would receive the messages."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
-    bus.execute("DEL", bus_keys.heads(bus.root, "g"), bus_keys.marker(bus.root, "g"))
+    bus.execute("DEL", bus_keys.unread_index(bus.root, "g"), bus_keys.marker(bus.root, "g"))
     assert bus.receive_bodies("g") == []
 
     bus.cleanup()

@@ -62,24 +62,24 @@ def publish_all(bus: BusShard, number: int) -> Report:
 def consume_all(bus: BusShard, number: int) -> Report:
     """Acknowledge, reject, crash and be late until every message was handled."""
     random_numbers = random.Random(number)
-    reader, handled, after = f"r{number}", [], []
+    consumer, handled, after = f"r{number}", [], []
     done = f"{bus.root}handled"
     while int(bus.execute("SCARD", done)) < 2 * EACH * 2:
-        received = bus.receive("g", "h", want=random_numbers.randint(1, 50), reader=reader)
+        received = bus.receive("g", "h", want=random_numbers.randint(1, 50), consumer=consumer)
         for given in received.entries:
             word = f"{given.group} {given.message().body}"
             if bus.execute("SISMEMBER", done, word):
                 after.append(word)
             fate = random_numbers.random()
             if fate < 0.05:
-                bus.settle("n", given, reader=reader, delay_ms=0)
+                bus.settle("n", given, consumer=consumer, delay_ms=0)
             elif fate < 0.08:
-                bus.settle("r", given, reader=reader)
+                bus.settle("r", given, consumer=consumer)
             elif fate < 0.1:
-                bus.receive("g", "h", want=0, reader=reader, is_first_call=True)
+                bus.receive("g", "h", want=0, consumer=consumer, is_first_call=True)
                 break  # it crashed, and is back
             else:
-                bus.receive(want=0, reader=reader, settlements=settle_all("a", [given]))
+                bus.receive(want=0, consumer=consumer, settlements=settle_all("a", [given]))
                 bus.execute("SADD", done, word)
                 handled.append(word)
     return {"handled": handled, "after": after}
@@ -109,7 +109,7 @@ def create_and_remove_groups(bus: BusShard, number: int) -> Report:
     random_numbers = random.Random(number)
     for turn in range(60):
         name = bus.new_group(f"x{number}", f"t.{random_numbers.randint(1, 3)}", "t.1")
-        bus.ack(*bus.receive(name, want=5, reader=f"r{number}").entries, reader=f"r{number}")
+        bus.ack(*bus.receive(name, want=5, consumer=f"r{number}").entries, consumer=f"r{number}")
         if turn % 3 == 0:
             bus.run(unsubscribe(0, name))
             bus.cleanup("c0")
@@ -121,9 +121,9 @@ def consume_group(bus: BusShard, number: int) -> Report:
     """Consume every message of a group once."""
     handled: list[int] = []
     while len(handled) < EACH:
-        given = bus.receive("g", want=50, reader=f"r{number}").entries
+        given = bus.receive("g", want=50, consumer=f"r{number}").entries
         handled += [each.message().body for each in given]
-        bus.ack(*given, reader=f"r{number}")
+        bus.ack(*given, consumer=f"r{number}")
     return {"handled": handled}
 
 

@@ -42,10 +42,10 @@ def test_batches_may_be_acknowledged_in_any_order(bus: BusShard, order: tuple[in
     """Consumers of a group have different speeds."""
     bus.new_group("a", TOPIC)
     bus.publish(TOPIC, *range(MANY))
-    batches = [bus.receive("a", want=20, reader=f"r{number}").entries for number in range(3)]
+    batches = [bus.receive("a", want=20, consumer=f"r{number}").entries for number in range(3)]
 
     for number, at in enumerate(order):
-        bus.ack(*reversed(batches[at]), reader=f"r{at}")
+        bus.ack(*reversed(batches[at]), consumer=f"r{at}")
         assert bus.count_messages(TOPIC) == MANY - 20 * (number + 1)
         bus.audit()
 
@@ -97,8 +97,8 @@ def test_a_repeated_call_returns_the_same_batch(bus: BusShard) -> None:
     bus.publish(TOPIC, *range(MANY))
     call = ack_and_receive(bus.shard, "r1", ["a"], limit=20, nonce=nonce())
     first = bus.run(call).entries
-    others = bus.receive_bodies("a", want=20, reader="r2")
-    bus.ack(first[3], reader="r9")
+    others = bus.receive_bodies("a", want=20, consumer="r2")
+    bus.ack(first[3], consumer="r9")
 
     again = bus.run(call).entries
 

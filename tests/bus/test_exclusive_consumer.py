@@ -17,10 +17,10 @@ from tests.bus.bus_shard import BusShard
 pytestmark = pytest.mark.live
 
 
-def remaining(bus: BusShard, channel: str = "t.x", reader: str = "r1") -> int:
+def remaining(bus: BusShard, channel: str = "t.x", consumer: str = "r1") -> int:
     """What a channel still has for a consumer."""
     reply: ExclusiveConsumerReply = bus.run(
-        acquire_exclusive_consumer(0, "g", reader, channels=[channel])
+        acquire_exclusive_consumer(0, "g", consumer, channels=[channel])
     )
     assert reply.owner == ""
     return reply.remaining[channel]
@@ -35,7 +35,7 @@ def test_a_group_is_reserved_until_the_lease_expires(bus: BusShard) -> None:
     ) == ExclusiveConsumerReply("r1", {})
     assert bus.run(acquire_exclusive_consumer(0, "g", "r2", lease_s=0)).owner == "r1"
     assert bus.run(acquire_exclusive_consumer(0, "h", "r2")).owner == ""
-    assert 0 < bus.execute("PTTL", bus_keys.alone(bus.root, "g")) <= 30_000
+    assert 0 < bus.execute("PTTL", bus_keys.exclusive_consumer(bus.root, "g")) <= 30_000
 
     bus.run(acquire_exclusive_consumer(0, "g", "r1", lease_s=0))
 
@@ -67,7 +67,7 @@ def test_messages_of_another_consumer_may_come_later(bus: BusShard) -> None:
     """They are redelivered if that consumer rejects them or crashes."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
-    bus.receive("g", reader="r2")
+    bus.receive("g", consumer="r2")
 
     assert remaining(bus) == LATER
 

@@ -19,7 +19,7 @@ from tests.bus.model import LANES, GroupModel, Model, is_increasing
 
 TOPICS = ("a.x", "a.y", "b.x")
 GROUPS = {"g": ("a.*",), "h": ("*.x",), "i": ("**",)}
-READERS = ("r1", "r2", "r3")
+CONSUMERS = ("r1", "r2", "r3")
 BOUND = 12
 LONG_MS = 400_000
 """Longer than any history takes: what is held or delayed is due when the model says so."""
@@ -93,35 +93,37 @@ class Bus(RuleBasedStateMachine):
 
     @rule(
         names=st.sets(st.sampled_from(tuple(GROUPS)), min_size=1),
-        reader=st.sampled_from(READERS),
+        consumer=st.sampled_from(CONSUMERS),
         want=st.integers(1, 8),
         join=st.booleans(),
     )
-    def receive(self, names: set[str], reader: str, want: int, *, join: bool) -> None:
+    def receive(self, names: set[str], consumer: str, want: int, *, join: bool) -> None:
         """Receive messages, perhaps after a crash of the consumer."""
         existing = [name for name in sorted(names) if name in self.model.groups]
         if join:
-            self.crash(existing, reader)
+            self.crash(existing, consumer)
         exhausted_messages = self.exhausted(existing)
         for group, number in exhausted_messages:
             group.done(number, dead=True)
         want = 500 if exhausted_messages else want  # enough to reach all of them
         before = {name: self.model.groups[name].deliverable() for name in existing}
 
-        received = self.bus.receive(*sorted(names), want=want, reader=reader, is_first_call=join)
+        received = self.bus.receive(
+            *sorted(names), want=want, consumer=consumer, is_first_call=join
+        )
 
         assert len(received.entries) <= want
         assert set(received.missing_groups) == names - set(existing)
         if len(received.entries) < want:
             assert len(received.entries) == sum(map(len, before.values()))
-        first = [given for given in received.entries if self.check_delivery(reader, given)]
+        first = [given for given in received.entries if self.check_delivery(consumer, given)]
         self.check_order(first)
 
-    def crash(self, names: list[str], reader: str) -> None:
+    def crash(self, names: list[str], consumer: str) -> None:
         """Messages of a crashed consumer can be redelivered at once."""
         for name in names:
             for message in self.model.groups[name].open_messages:
-                if message.holder == reader:
+                if message.holder == consumer:
                     message.due = True
 
     def exhausted(self, names: list[str]) -> list[tuple[GroupModel, int]]:
@@ -134,7 +136,7 @@ class Bus(RuleBasedStateMachine):
             if message.attempts >= group.deliveries and message.due
         ]
 
-    def check_delivery(self, reader: str, given: ReceivedEntry) -> bool:
+    def check_delivery(self, consumer: str, given: ReceivedEntry) -> bool:
         """The message could be delivered. Returns whether this is its first delivery."""
         number = given.message().body
         message = self.model.groups[given.group].find(number)
@@ -143,8 +145,8 @@ class Bus(RuleBasedStateMachine):
         message.attempts += 1
         assert given.attempt == message.attempts
         first, message.fresh = message.fresh, False
-        message.holder, message.due = reader, False
-        self.given.append((reader, given, number))
+        message.holder, message.due = consumer, False
+        self.given.append((consumer, given, number))
         return first
 
     def check_order(self, given: list[ReceivedEntry]) -> None:
@@ -162,8 +164,8 @@ class Bus(RuleBasedStateMachine):
         """By the holder, or by a consumer that was too slow."""
         if not self.given:
             return
-        reader, given, body = self.given[number % len(self.given)]
-        self.bus.ack(given, reader="nobody" if late else reader)
+        consumer, given, body = self.given[number % len(self.given)]
+        self.bus.ack(given, consumer="nobody" if late else consumer)
         group = self.model.groups[given.group]
         if group.find(body) is not None:
             group.done(body)
@@ -173,11 +175,11 @@ class Bus(RuleBasedStateMachine):
         """Only the holder can reject a message, and only in its last delivery."""
         if not self.given:
             return
-        reader, given, body = self.given[number % len(self.given)]
-        self.bus.settle(verdict, given, reader=reader, delay_ms=delay)
+        consumer, given, body = self.given[number % len(self.given)]
+        self.bus.settle(verdict, given, consumer=consumer, delay_ms=delay)
         group = self.model.groups[given.group]
         message = group.find(body)
-        if message is None or message.holder != reader or message.attempts != given.attempt:
+        if message is None or message.holder != consumer or message.attempts != given.attempt:
             return
         if verdict == "d" or (verdict == "n" and message.attempts >= group.deliveries):
             group.done(body, dead=True)
@@ -190,10 +192,10 @@ class Bus(RuleBasedStateMachine):
         """Only delivered messages can be extended."""
         if not self.given:
             return
-        reader, given, body = self.given[number % len(self.given)]
+        consumer, given, body = self.given[number % len(self.given)]
         message = self.model.groups[given.group].find(body)
-        mine = message is not None and message.holder == reader
-        assert self.bus.run(extend_visibility(0, reader, [given])) == int(mine)
+        mine = message is not None and message.holder == consumer
+        assert self.bus.run(extend_visibility(0, consumer, [given])) == int(mine)
         if message is not None and mine:
             message.due = False
 
@@ -224,12 +226,12 @@ class Bus(RuleBasedStateMachine):
         for group in self.model.groups.values():
             for _ in range(40):
                 self.bus.pass_time(LONG_MS + 1000)
-                received = self.bus.receive(group.name, want=100, reader="last")
+                received = self.bus.receive(group.name, want=100, consumer="last")
                 for given in received.entries:
                     number: Any = given.message().body
                     assert group.find(number) is not None
                     group.done(number)
-                self.bus.ack(*received.entries, reader="last")
+                self.bus.ack(*received.entries, consumer="last")
                 if not received.entries:
                     break
             assert all(message.attempts >= group.deliveries for message in group.open_messages), (

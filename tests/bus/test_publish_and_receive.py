@@ -25,8 +25,8 @@ def test_every_group_receives_a_message_once(bus: BusShard) -> None:
     replies = bus.publish("orders.created", 1, 2)
 
     assert [each.receivers for each in replies] == [2, 2]
-    assert bus.receive_bodies("a", want=1, reader="r1") == [1]
-    assert bus.receive_bodies("a", reader="r2") == [2]
+    assert bus.receive_bodies("a", want=1, consumer="r1") == [1]
+    assert bus.receive_bodies("a", consumer="r2") == [2]
     assert bus.receive_bodies("b") == [1, 2]
     assert bus.receive_bodies("c") == []
 
@@ -38,7 +38,7 @@ def test_a_large_batch_leaves_no_trace_in_the_index(bus: BusShard) -> None:
 
     received = bus.receive("a", want=60)
 
-    held = bus.execute("ZCARD", bus_keys.held(bus.root, "a"))
+    held = bus.execute("ZCARD", bus_keys.in_flight(bus.root, "a"))
     assert held == len(received.entries) == 60
     bus.ack(*received.entries)
     assert bus.count_messages("orders.created") == 0
@@ -220,13 +220,13 @@ def test_a_late_acknowledgement_counts_once(bus: BusShard) -> None:
     """The message was redelivered, and is not delivered a third time."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
-    (slow,) = bus.receive("g", reader="slow").entries
+    (slow,) = bus.receive("g", consumer="slow").entries
     bus.pass_time(31_000)
-    (again,) = bus.receive("g", reader="quick").entries
+    (again,) = bus.receive("g", consumer="quick").entries
     assert again.attempt == 2
 
-    bus.ack(slow, reader="slow")
-    bus.ack(again, reader="quick")
+    bus.ack(slow, consumer="slow")
+    bus.ack(again, consumer="quick")
 
     assert bus.counters("g")["handled"] == 1
     assert bus.count_messages("t.x") == 0

@@ -22,26 +22,26 @@ def test_a_rejected_message_is_redelivered_after_its_delay(bus: BusShard) -> Non
     bus.publish("t.x", 1)
     bus.settle("n", *bus.receive("g").entries, delay_ms=60_000)
 
-    received = bus.receive("g", reader="r2")
+    received = bus.receive("g", consumer="r2")
     assert received.entries == ()
     assert 0 < (received.next_due_ms or 0) <= 60_000
     bus.pass_time(60_000)
 
-    assert [each.attempt for each in bus.receive("g", reader="r2").entries] == [2]
+    assert [each.attempt for each in bus.receive("g", consumer="r2").entries] == [2]
 
 
 def test_only_the_holder_can_reject_a_message(bus: BusShard) -> None:
     """A slow consumer does not affect the next one."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
-    (slow,) = bus.receive("g", reader="slow").entries
+    (slow,) = bus.receive("g", consumer="slow").entries
     bus.pass_time(31_000)
-    bus.receive("g", reader="quick")
+    bus.receive("g", consumer="quick")
 
-    bus.settle("n", slow, reader="slow", delay_ms=0)
-    bus.settle("d", slow, reader="slow", reason="no")
+    bus.settle("n", slow, consumer="slow", delay_ms=0)
+    bus.settle("d", slow, consumer="slow", reason="no")
 
-    assert bus.receive_bodies("g", reader="third") == []
+    assert bus.receive_bodies("g", consumer="third") == []
     assert bus.dead_letters() == []
 
 
@@ -69,7 +69,7 @@ def test_a_returned_message_was_not_delivered(bus: BusShard) -> None:
     bus.publish("t.x", 1)
     bus.settle("r", *bus.receive("g").entries)
 
-    (given,) = bus.receive("g", reader="r2").entries
+    (given,) = bus.receive("g", consumer="r2").entries
 
     assert given.attempt == 1
 
@@ -78,11 +78,11 @@ def test_unacknowledged_messages_are_redelivered(bus: BusShard) -> None:
     """After the visibility time, to any consumer."""
     bus.new_group("g", "t.*", visibility=500)
     bus.publish("t.x", 1)
-    bus.receive("g", reader="r1")
-    assert bus.receive("g", reader="r2").entries == ()
+    bus.receive("g", consumer="r1")
+    assert bus.receive("g", consumer="r2").entries == ()
     bus.pass_time(500_000)
 
-    assert [each.attempt for each in bus.receive("g", reader="r2").entries] == [2]
+    assert [each.attempt for each in bus.receive("g", consumer="r2").entries] == [2]
 
 
 def test_an_extended_message_is_not_redelivered(bus: BusShard) -> None:
@@ -93,10 +93,10 @@ def test_an_extended_message_is_not_redelivered(bus: BusShard) -> None:
     bus.pass_time(400_000)
     assert bus.run(extend_visibility(0, "r1", [given])) == 1
     bus.pass_time(400_000)
-    assert bus.receive("g", reader="r2").entries == ()
+    assert bus.receive("g", consumer="r2").entries == ()
     bus.pass_time(200_000)
 
-    assert [each.attempt for each in bus.receive("g", reader="r2").entries] == [2]
+    assert [each.attempt for each in bus.receive("g", consumer="r2").entries] == [2]
     assert bus.run(extend_visibility(0, "r1", [given])) == 0
 
 
@@ -104,10 +104,10 @@ def test_a_restarted_consumer_receives_its_messages_at_once(bus: BusShard) -> No
     """Messages of other consumers stay with them."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1, 2)
-    bus.receive("g", want=1, reader="w1/1")
-    bus.receive("g", want=1, reader="w2/1")
+    bus.receive("g", want=1, consumer="w1/1")
+    bus.receive("g", want=1, consumer="w2/1")
 
-    received = bus.receive("g", reader="w1/1", is_first_call=True)
+    received = bus.receive("g", consumer="w1/1", is_first_call=True)
 
     assert [(each.message().body, each.attempt) for each in received.entries] == [(1, 2)]
 
@@ -206,9 +206,9 @@ def test_a_requeued_dead_letter_goes_to_its_group(bus: BusShard) -> None:
     bus.ack(*bus.receive("b").entries)
     (dead_message,) = bus.dead_letters()
 
-    revived = bus.run(requeue_dead_letters(0, [dead_message.id.partition("/")[2]], nonce="once"))
+    requeued = bus.run(requeue_dead_letters(0, [dead_message.id.partition("/")[2]], nonce="once"))
 
-    assert revived == 1
+    assert requeued == 1
     (given,) = bus.receive("a", "b").entries
     message = given.message()
     assert (given.group, message.channel, message.body) == ("a", "t.x", "again")
@@ -237,12 +237,12 @@ def test_an_ordered_group_receives_one_message_of_a_topic_at_a_time(bus: BusShar
     bus.publish("t.a", 1, 2)
     bus.publish("t.b", 3)
 
-    first = bus.receive("g", reader="r1").entries
+    first = bus.receive("g", consumer="r1").entries
     assert sorted(each.message().body for each in first) == [1, 3]
-    assert bus.receive("g", reader="r2").entries == ()
+    assert bus.receive("g", consumer="r2").entries == ()
     bus.ack(*first)
 
-    assert bus.receive_bodies("g", reader="r2") == [2]
+    assert bus.receive_bodies("g", consumer="r2") == [2]
 
 
 def test_an_ordered_group_keeps_the_order_after_a_rejection(bus: BusShard) -> None:

@@ -20,7 +20,7 @@ from coordq.errors import RedisUnreachable
 from coordq.work.enqueue import enqueue
 from coordq.work.events import Event
 from tests.chaos.execution_log import ExecutionLog, Producer
-from tests.clusters import Cluster, Move
+from tests.clusters import Cluster, SlotMigration
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 from tests.work.shard_client import task_request
@@ -45,17 +45,17 @@ def client(url: str, namespace: str) -> Iterator[Client]:
 
 
 @contextmanager
-def moving(cluster: Cluster, namespace: str) -> Iterator[Move]:
+def moving(cluster: Cluster, namespace: str) -> Iterator[SlotMigration]:
     """Moves shard 1's slot: half of its keys are sent while the block runs, the rest afterwards."""
     slot = cluster.slot_of(namespace, MOVED)
     source = cluster.primary_of(slot)
     target = next(node for node in cluster.primaries if node is not source)
-    with Move(cluster, slot, target) as move:
+    with SlotMigration(cluster, slot, target) as move:
         move.send_keys(source.ask("CLUSTER", "COUNTKEYSINSLOT", slot) // 2)
         yield move
 
 
-def keys_at_target(move: Move) -> set[bytes]:
+def keys_at_target(move: SlotMigration) -> set[bytes]:
     """The keys of the slot that have arrived."""
     return set(move.target.ask("CLUSTER", "GETKEYSINSLOT", move.slot, 10_000))
 
@@ -101,7 +101,7 @@ def test_a_fleet_pauses_while_its_slot_moves_and_then_continues(
 def test_blocked_clients_follow_a_slot_that_moves(
     cluster: Cluster, client: Client, url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """Workers, a client that waits for a result, a producer at a full queue, a bulk, a reader."""
+    """Covers workers, a wait for a result, a blocked producer, a bulk enqueue and event tailing."""
     seen: list[str] = []
     follow = threading.Thread(
         target=lambda: seen.extend(e.kind for e in _until(client, "succeeded")), daemon=True
@@ -151,7 +151,7 @@ def test_an_async_call_follows_a_slot_that_moves(
     """Redis answers ASK, and later MOVED: the client has to follow both."""
 
     async def run_calls() -> None:
-        async with await open_async_engine(url, namespace=namespace, patience_s=60) as engine:
+        async with await open_async_engine(url, namespace=namespace, redis_timeout_s=60) as engine:
             first = await engine.run(enqueue(task_request(id=new_id(MOVED))))
             with moving(cluster, namespace):
                 waiting = asyncio.create_task(engine.run(enqueue(task_request(id=new_id(MOVED)))))
@@ -167,15 +167,15 @@ def test_a_move_longer_than_the_timeout_is_reported(
     cluster: Cluster, url: str, namespace: str
 ) -> None:
     """The error says what the call was waiting for."""
-    with open_engine(url, namespace=namespace, patience_s=60) as engine:
+    with open_engine(url, namespace=namespace, redis_timeout_s=60) as engine:
         engine.run(enqueue(task_request(id=new_id(MOVED))))
-        engine.patience_s = 2
+        engine.redis_timeout_s = 2
         with (
             moving(cluster, namespace),
             pytest.raises(RedisUnreachable, match="slot is being moved"),
         ):
             engine.run(enqueue(task_request(id=new_id(MOVED))))
-        engine.patience_s = 60
+        engine.redis_timeout_s = 60
         assert engine.run(enqueue(task_request(id=new_id(MOVED)))).created
         root = keys.root(namespace, MOVED)
         assert engine.execute(MOVED, "EXISTS", root) == 0, "the root itself is never a key"

@@ -16,7 +16,7 @@ from coordq.errors import TaskNotFound
 from coordq.fleet.election import LeaderCandidate, acquire_leadership
 from coordq.work.enqueue import enqueue, enqueue_many
 from tests.chaos.execution_log import ExecutionLog, Producer
-from tests.replicas import Guarded, cut, is_master
+from tests.replicas import SentinelGroup, cut, is_master
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request
@@ -25,21 +25,21 @@ pytestmark = [pytest.mark.live, pytest.mark.chaos]
 
 
 @pytest.fixture
-def guarded(server_binary: Path) -> Iterator[Guarded]:
+def sentinel_group(server_binary: Path) -> Iterator[SentinelGroup]:
     """A master to be killed, with a replica and a Sentinel."""
-    with Guarded(server_binary) as guarded:
-        yield guarded
+    with SentinelGroup(server_binary) as sentinel_group:
+        yield sentinel_group
 
 
 @pytest.fixture
-def client(guarded: Guarded, namespace: str) -> Iterator[Client]:
+def client(sentinel_group: SentinelGroup, namespace: str) -> Iterator[Client]:
     """A client that waits for the failover."""
-    with connect(guarded.url, namespace=namespace, redis_timeout=60) as client:
+    with connect(sentinel_group.url, namespace=namespace, redis_timeout=60) as client:
         yield client
 
 
 def test_a_failover_under_load_loses_nothing_that_a_replica_had(
-    guarded: Guarded, client: Client, namespace: str, tmp_path: Path
+    sentinel_group: SentinelGroup, client: Client, namespace: str, tmp_path: Path
 ) -> None:
     """The master is killed while tasks are enqueued, run and end; every client finds the new one.
 
@@ -47,12 +47,12 @@ def test_a_failover_under_load_loses_nothing_that_a_replica_had(
     is `durability="replica"`.
     """
     log = ExecutionLog(tmp_path)
-    with log.fleet(guarded.url, namespace, processes=2) as fleet:
+    with log.fleet(sentinel_group.url, namespace, processes=2) as fleet:
         with Producer(client, log) as producer:
             producer.durability = "replica"
             log.wait_for_runs(50)
 
-            guarded.fail_over()
+            sentinel_group.fail_over()
             producer.wait_for(50)
             wait_until(lambda: len(producer.confirmed) >= 50, what="what a replica has")
         gone = log.check(client, producer.acknowledged, may_be_gone=True)
@@ -63,21 +63,21 @@ def test_a_failover_under_load_loses_nothing_that_a_replica_had(
 
 
 def test_claims_lost_by_a_failover_are_released(
-    guarded: Guarded, client: Client, namespace: str, tmp_path: Path
+    sentinel_group: SentinelGroup, client: Client, namespace: str, tmp_path: Path
 ) -> None:
     """Redis does not know the claim: the worker is told, stops, and the task runs again.
 
     The fence of the new claim is higher than the lost one, though the counter was rolled back.
     """
     gate = tmp_path / "gate"
-    with ExecutionLog(tmp_path).fleet(guarded.url, namespace):
+    with ExecutionLog(tmp_path).fleet(sentinel_group.url, namespace):
         client.queues.pause("default")
         handle = client.tasks.enqueue("gated", {"path": str(gate)}, durability="replica")
-        cut(guarded.master)
+        cut(sentinel_group.master)
         client.queues.resume("default")
         wait_until(lambda: started(gate), what="a start that the replica does not know of")
 
-        guarded.fail_over()
+        sentinel_group.fail_over()
         client.queues.resume("default")
         wait_until(lambda: len(started(gate)) == 2, what="the second start")
         gate.touch()
@@ -89,7 +89,7 @@ def test_claims_lost_by_a_failover_are_released(
 
 
 def test_lost_writes_leave_a_consistent_state(
-    guarded: Guarded, client: Client, namespace: str
+    sentinel_group: SentinelGroup, client: Client, namespace: str
 ) -> None:
     """An enqueue, a claim, a finish, a unique key and an election, while no replica copies."""
     shard = ShardClient(client.engine)
@@ -100,14 +100,14 @@ def test_lost_writes_leave_a_consistent_state(
     assert held.id == ended
     client.engine.execute(0, "WAIT", 1, 5000)
 
-    cut(guarded.master)
+    cut(sentinel_group.master)
     assert shard.finish_one(held) == "ok"
     lost = shard.claim(1, claimant="w2/1:a").claims[0]
     assert lost.id == begun
     vanished = client.tasks.enqueue("job", unique="free again")
     client.engine.execute(0, "DEL", leader_key)
     forgotten = client.engine.run(acquire_leadership(LeaderCandidate("b"))).leader.epoch
-    guarded.fail_over()
+    sentinel_group.fail_over()
     client.engine.execute(0, "DEL", leader_key)
 
     with pytest.raises(TaskNotFound):
@@ -131,57 +131,67 @@ def test_lost_writes_leave_a_consistent_state(
     shard.audit()
 
 
-def test_clients_leave_a_master_that_hangs(guarded: Guarded, namespace: str) -> None:
+def test_clients_leave_a_master_that_hangs(sentinel_group: SentinelGroup, namespace: str) -> None:
     """A frozen master breaks no connection, and still takes itself for the master when it resumes.
 
     Whatever it is told then is lost, so no client may stay connected to it.
     """
-    url = f"{guarded.url}?socket_timeout=1"
-    with open_engine(url, namespace=namespace, patience_s=60) as engine:
+    url = f"{sentinel_group.url}?socket_timeout=1"
+    with open_engine(url, namespace=namespace, redis_timeout_s=60) as engine:
         shard = ShardClient(engine)
         shard.enqueue()
         held = shard.claim_only()
         engine.execute(0, "WAIT", 1, 5000)
-        guarded.master.pause()
+        sentinel_group.master.pause()
         try:
-            wait_until(lambda: guarded.current_master()[1] == guarded.replica.port, within=120)
+            wait_until(
+                lambda: sentinel_group.current_master()[1] == sentinel_group.replica.port,
+                within=120,
+            )
             assert shard.heartbeat(held).lost == (), "the call that hung finds the new master"
         finally:
-            guarded.master.resume()
+            sentinel_group.master.resume()
 
         assert shard.finish_one(held) == "ok"
-        with open_engine(url, namespace=namespace, patience_s=60) as other:
+        with open_engine(url, namespace=namespace, redis_timeout_s=60) as other:
             assert ShardClient(other).finish_one(held) == "duplicate", (
                 "who comes new is led there as well"
             )
 
 
-def test_replies_of_a_replaced_master_are_ignored(guarded: Guarded, namespace: str) -> None:
+def test_replies_of_a_replaced_master_are_ignored(
+    sentinel_group: SentinelGroup, namespace: str
+) -> None:
     """Open connections to the old master still work for some ten seconds, and its writes are lost.
 
     Once the Sentinel names another master, the replies of the old one no longer count. So it
     acknowledges nothing.
     """
-    with open_engine(guarded.url, namespace=namespace, patience_s=60) as engine:
+    with open_engine(sentinel_group.url, namespace=namespace, redis_timeout_s=60) as engine:
         shard = ShardClient(engine)
         first = shard.enqueue()
         engine.execute(0, "WAIT", 1, 5000)
-        guarded.master.pause()
+        sentinel_group.master.pause()
         try:
-            wait_until(lambda: guarded.current_master()[1] == guarded.replica.port, within=120)
+            wait_until(
+                lambda: sentinel_group.current_master()[1] == sentinel_group.replica.port,
+                within=120,
+            )
         finally:
-            guarded.master.resume()
-        assert is_master(guarded.master), "it still takes itself for the master"
+            sentinel_group.master.resume()
+        assert is_master(sentinel_group.master), "it still takes itself for the master"
 
         second = shard.enqueue()
         bulk = engine.run_many([enqueue_many([task_request(), task_request()], on_full="wait")])[0]
-        third = asyncio.run(_put_async(guarded.url, namespace))
+        third = asyncio.run(_put_async(sentinel_group.url, namespace))
 
         ids = {first, second, third, *(receipt.id for receipt in bulk)}
-        with open_engine(f"redis://127.0.0.1:{guarded.replica.port}", namespace=namespace) as new:
+        with open_engine(
+            f"redis://127.0.0.1:{sentinel_group.replica.port}", namespace=namespace
+        ) as new:
             assert {claim.id for claim in ShardClient(new).claim(10).claims} == ids
 
 
 async def _put_async(url: str, namespace: str) -> str:
-    async with await open_async_engine(url, namespace=namespace, patience_s=60) as engine:
+    async with await open_async_engine(url, namespace=namespace, redis_timeout_s=60) as engine:
         return (await engine.run(enqueue(task_request()))).id

@@ -79,7 +79,7 @@ def test_a_full_redis_drains_and_recovers(
         wait_until(lambda: len(started(tmp_path / "gate")) == 4, what="tasks that outlast it")
         with Producer(client, log) as producer:
             log.wait_for_runs(30)
-            before = _lapsed(client)
+            before = _expired_leases(client)
             server.config(maxmemory="1")
             wait_until(lambda: producer.refused > 20, what="refusals")
             wait_until(lambda: client.queues.get("default").ready == 0, what="a drain")
@@ -93,12 +93,12 @@ def test_a_full_redis_drains_and_recovers(
 
         assert [handle.result(timeout=60) for handle in long] == [1] * 4
         assert len(started(tmp_path / "gate")) == 4
-        assert _lapsed(client) == before
+        assert _expired_leases(client) == before
         log.check(client, producer.acknowledged)
         assert "cancelling what runs" not in fleet.log()
 
 
-def _lapsed(client: Client) -> int:
+def _expired_leases(client: Client) -> int:
     return sum(event.kind == "lease-expired" for event in client.events())
 
 
@@ -117,7 +117,7 @@ def slow_proxy(proxy: LossyProxy) -> Iterator[LossyProxy]:
     """A proxy between the fleet and Redis; it is fast again before the test ends."""
     yield proxy
     proxy.delay(0)
-    proxy.flow()
+    proxy.resume()
 
 
 def test_a_slow_redis_costs_only_time(
@@ -151,7 +151,7 @@ def test_workers_wait_for_a_redis_that_stalls(
                 producer.wait_for(30)
                 slow_proxy.stall()
                 fleet.wait_for("does not answer", times=stall)
-                slow_proxy.flow()
+                slow_proxy.resume()
                 fleet.wait_for("answers again", times=stall)
         log.check(client, producer.acknowledged)
 

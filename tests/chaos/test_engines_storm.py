@@ -50,7 +50,7 @@ def test_three_hundred_clients_connect_and_reconnect_at_once(
 
     async def connect_client(stack: AsyncExitStack, number: int) -> AsyncEngine:
         opening = open_async_engine(
-            server.url, namespace=namespace, patience_s=60, name=f"storm-{number}"
+            server.url, namespace=namespace, redis_timeout_s=60, name=f"storm-{number}"
         )
         return await stack.enter_async_context(await opening)
 
@@ -77,7 +77,9 @@ def test_clients_wait_for_a_free_connection(new_server: NewServer, namespace: st
 
     async def run_all() -> None:
         async def visit() -> None:
-            async with await open_async_engine(server.url, namespace=namespace, patience_s=60) as e:
+            async with await open_async_engine(
+                server.url, namespace=namespace, redis_timeout_s=60
+            ) as e:
                 await e.execute(0, "PING")
 
         await asyncio.gather(*(visit() for _ in range(40)))
@@ -89,7 +91,7 @@ def test_clients_wait_for_a_free_connection(new_server: NewServer, namespace: st
             lambda: connect_one_more(server, connections) == 12, what="those of before to have left"
         )
         with pytest.raises(RedisUnreachable, match="max number of clients"):
-            open_engine(server.url, namespace=namespace, patience_s=2)
+            open_engine(server.url, namespace=namespace, redis_timeout_s=2)
     finally:
         for connection in connections:
             connection.close()

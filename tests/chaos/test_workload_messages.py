@@ -121,11 +121,11 @@ def test_rejected_messages_are_published_later(client: Client, tmp_path: Path) -
     client.bus.set_channel_capacity(BURST_TOPIC, max_entries=BURST_CAPACITY, max_bytes=1_000_000)
     producer = MessageProducer(7, 0, Journal(tmp_path / "producer-0-0.journal"), 304)
     assert planned_message(7, 0, 304).channel == BURST_TOPIC
-    reader = Thread(target=_read_all, args=(client, BURST))
-    reader.start()
+    consumer_thread = Thread(target=_read_all, args=(client, BURST))
+    consumer_thread.start()
 
     producer.keep_up(client, 305, share=1.0)
-    reader.join()
+    consumer_thread.join()
 
     bus = read_history(tmp_path).bus
     assert len(bus.messages) == BURST

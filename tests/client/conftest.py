@@ -12,7 +12,7 @@ import pytest
 
 import coordq
 from coordq import Client
-from tests.client.hands import bury, take_one
+from tests.client.manual_worker import claim_task, fail
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -46,8 +46,8 @@ def client(url: str) -> Iterator[Client]:
 
 
 @dataclass
-class World:
-    """A namespace in which something has already happened."""
+class SeededNamespace:
+    """A namespace with a ready task, a running task and a dead letter."""
 
     client: Client
     ready: str
@@ -55,10 +55,10 @@ class World:
     dead: str
 
     def dump(self) -> dict[bytes, Any]:
-        """All keys of the namespace and what they hold.
+        """Returns all keys of the namespace with their values.
 
-        A producer that finds a queue full leaves a note that it wants room: that is no change. Nor
-        is it one that Redis forgets by itself what a claimant was granted last.
+        It omits the `wanted` flag, which a producer sets on a full queue, and the claimant keys,
+        which expire by themselves.
         """
         execute = self.client.engine.execute
         pattern = f"cq:{{{self.client.namespace}.*"
@@ -78,15 +78,15 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world(redis_url: str) -> Iterator[World]:
-    """One world for the whole table: that is the point, no row changes it."""
+def seeded(redis_url: str) -> Iterator[SeededNamespace]:
+    """One namespace for a whole module, whose tests must not change it."""
     with coordq.connect(redis_url, namespace=f"bad-{coordq.new_id()}") as client:
         dead = client.tasks.enqueue("job").id
-        bury(client, take_one(client))
+        fail(client, claim_task(client))
         running = client.tasks.enqueue("job").id
-        take_one(client)
+        claim_task(client)
         client.queues.set("full", max_backlog=1)
         client.tasks.enqueue("job", queue="full")
         client.tasks.enqueue("job", unique="taken")
         ready = client.tasks.enqueue("job").id
-        yield World(client, ready, running, dead)
+        yield SeededNamespace(client, ready, running, dead)

@@ -1,4 +1,4 @@
-"""Enqueueing from an event loop: many callers travel together, and nobody suffers for another."""
+"""Concurrent async enqueues are batched, and one caller's error does not affect the others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.errors import DuplicateTask, InvalidArguments, QueueFull
-from tests.client.hands import take_one
+from tests.client.manual_worker import claim_task
 from tests.servers import Server
 
 
@@ -23,7 +23,7 @@ def scripts_run(server: Server) -> int:
 
 @pytest.fixture
 def own_server(new_server: Callable[..., Server]) -> Server:
-    """A server to which nobody else speaks, not even what an earlier test has left behind."""
+    """A private server, so that no other test affects its command counts."""
     return new_server()
 
 
@@ -41,8 +41,8 @@ async def test_concurrent_callers_share_script_calls(own_server: Server) -> None
         assert calls <= 3
 
 
-async def test_a_lone_caller_does_not_wait_for_company(own_server: Server) -> None:
-    """Callers one after the other get a script call each: batching never delays."""
+async def test_a_single_caller_does_not_wait_for_a_batch(own_server: Server) -> None:
+    """Sequential callers get a script call each: batching never delays."""
     async with coordq.connect_async(own_server.url) as aclient:
         await aclient.tasks.enqueue("job")
         before = scripts_run(own_server)
@@ -53,7 +53,7 @@ async def test_a_lone_caller_does_not_wait_for_company(own_server: Server) -> No
 
 
 async def test_more_than_500_callers_are_split(client: Client, url: str) -> None:
-    """A script takes at most 500 tasks: a larger crowd goes in several calls."""
+    """A script takes at most 500 tasks, so more are sent in several calls."""
     async with coordq.connect_async(url) as aclient:
         await asyncio.gather(*(aclient.tasks.enqueue("job", {"n": n}) for n in range(1_234)))
 
@@ -61,11 +61,11 @@ async def test_more_than_500_callers_are_split(client: Client, url: str) -> None
 
 
 async def test_callers_keep_their_order(client: Client, url: str) -> None:
-    """What one loop enqueues first is first in the queue, also when it travels together."""
+    """Batching keeps the order in which one event loop enqueues."""
     async with coordq.connect_async(url) as aclient:
         handles = await asyncio.gather(*(aclient.tasks.enqueue("job", {"n": n}) for n in range(50)))
 
-    assert [take_one(client).id for _ in range(50)] == [handle.id for handle in handles]
+    assert [claim_task(client).id for _ in range(50)] == [handle.id for handle in handles]
 
 
 async def test_each_caller_gets_its_own_answer(url: str) -> None:
@@ -87,7 +87,7 @@ async def test_each_caller_gets_its_own_answer(url: str) -> None:
 
 
 async def test_bad_arguments_never_reach_the_batch(client: Client, url: str) -> None:
-    """A caller with arguments that are not JSON is turned away before it can travel with others."""
+    """Arguments that are not JSON are refused before they can fail other callers."""
     async with coordq.connect_async(url) as aclient:
         answers = await asyncio.gather(
             *(aclient.tasks.enqueue("job", {"x": value}) for value in (1, object(), 2)),
@@ -98,8 +98,8 @@ async def test_bad_arguments_never_reach_the_batch(client: Client, url: str) -> 
     assert client.queues.get("default").ready == 2
 
 
-async def test_a_refused_caller_does_not_take_others_along(client: Client, url: str) -> None:
-    """on_full="reject" takes those that fit; only those without room raise QueueFull."""
+async def test_a_rejected_caller_does_not_fail_the_batch(client: Client, url: str) -> None:
+    """on_full="reject" accepts the tasks that fit; only the rest raise QueueFull."""
     client.queues.set("small", max_backlog=3)
     async with coordq.connect_async(url) as aclient:
         answers = await asyncio.gather(
@@ -114,7 +114,7 @@ async def test_a_refused_caller_does_not_take_others_along(client: Client, url: 
 
 
 async def test_a_full_queue_does_not_block_another(client: Client, url: str) -> None:
-    """Who waits for room in one queue does not hold up callers of other queues."""
+    """A caller that waits for capacity in one queue does not delay callers of other queues."""
     client.queues.set("full", max_backlog=1)
     client.tasks.enqueue("job", queue="full")
     async with coordq.connect_async(url) as aclient:
@@ -127,8 +127,8 @@ async def test_a_full_queue_does_not_block_another(client: Client, url: str) -> 
         assert (await asyncio.wait_for(stuck, 60)).created
 
 
-async def test_a_cancelled_caller_that_was_not_sent_is_not_sent(client: Client, url: str) -> None:
-    """Giving up before the batch left means that there is no task."""
+async def test_a_caller_cancelled_before_sending_enqueues_nothing(client: Client, url: str) -> None:
+    """The batcher drops the requests of cancelled callers."""
     async with coordq.connect_async(url) as aclient:
         given_up = asyncio.create_task(aclient.tasks.enqueue("job", {"n": 1}))
         kept = asyncio.create_task(aclient.tasks.enqueue("job", {"n": 2}))
@@ -140,7 +140,7 @@ async def test_a_cancelled_caller_that_was_not_sent_is_not_sent(client: Client, 
     assert [task.id for task in client.tasks.list()] == [handle.id]
 
 
-async def test_a_cancelled_caller_in_a_batch_harms_nobody(client: Client, url: str) -> None:
+async def test_a_cancelled_caller_does_not_fail_the_batch(client: Client, url: str) -> None:
     """When some of a hundred give up, the others get their handles all the same."""
     async with coordq.connect_async(url) as aclient:
         callers = [asyncio.create_task(aclient.tasks.enqueue("job", {"n": n})) for n in range(100)]
@@ -153,7 +153,7 @@ async def test_a_cancelled_caller_in_a_batch_harms_nobody(client: Client, url: s
     assert client.queues.get("default").ready == 66
 
 
-async def test_closing_sends_what_is_on_its_way(client: Client, url: str) -> None:
+async def test_closing_sends_pending_enqueues(client: Client, url: str) -> None:
     """close() does not drop an enqueue that has begun."""
     aclient = await coordq.connect_async(url)
     caller = asyncio.create_task(aclient.tasks.enqueue("job"))
@@ -164,7 +164,7 @@ async def test_closing_sends_what_is_on_its_way(client: Client, url: str) -> Non
     assert client.tasks.get(handle.id).state == "ready"
 
 
-async def test_a_large_bulk_takes_few_connections(own_server: Server) -> None:
+async def test_a_large_enqueue_many_takes_few_connections(own_server: Server) -> None:
     """20,000 tasks are 40 calls, and a handful of connections."""
     async with coordq.connect_async(own_server.url) as aclient:
         await aclient.tasks.enqueue_many([("job", {"n": n}) for n in range(20_000)])
@@ -174,7 +174,7 @@ async def test_a_large_bulk_takes_few_connections(own_server: Server) -> None:
 
 
 async def test_closing_twice_is_fine(url: str) -> None:
-    """close() in a finally block after `async with` harms nobody."""
+    """close() may be called in a finally block after `async with`."""
     async with coordq.connect_async(url) as aclient:
         await aclient.tasks.enqueue("job")
     await aclient.close()

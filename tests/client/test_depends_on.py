@@ -1,4 +1,4 @@
-"""Tasks that wait for others without a flow: the order is all it means."""
+"""`depends_on` orders tasks without a flow; it passes no results."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import coordq
 from coordq import Client, Flow
 from coordq.engine import keys
 from coordq.errors import CrossShardDependency, InvalidOption, TaskCancelled, TaskNotFound
-from tests.client.hands import bury, succeed, take, take_one
+from tests.client.manual_worker import claim_task, claim_tasks, fail, succeed
 
 
 def test_a_task_waits_for_others(client: Client) -> None:
-    """`depends_on` takes handles and ids; the order is all it means."""
+    """`depends_on` takes handles and ids."""
     first = client.tasks.enqueue("job")
     second = client.tasks.enqueue("job", depends_on=[first])
     third, fourth = client.tasks.enqueue_many([("job", None)] * 2, depends_on=[first.id, second])
@@ -21,34 +21,36 @@ def test_a_task_waits_for_others(client: Client) -> None:
         f"It waits for 2 of 2 tasks to end: job {first.id} (ready), job {second.id} (waiting)."
     )
 
-    succeed(client, take_one(client))
-    held = take_one(client)
+    succeed(client, claim_task(client))
+    held = claim_task(client)
     assert held.id == second.id
     succeed(client, held)
 
-    assert {one.id for one in take(client, want=5)} == {third.id, fourth.id}
+    assert {one.id for one in claim_tasks(client, want=5)} == {third.id, fourth.id}
 
 
-def test_why_names_those_of_many_that_have_not_ended(client: Client) -> None:
-    """Also of more than a record names: how many there are is counted."""
+def test_why_names_the_unfinished_dependencies(client: Client) -> None:
+    """The count is right even when the record stores only the first 100 ids."""
     done = [client.tasks.enqueue("job") for _ in range(2)]
     for _ in done:
-        succeed(client, take_one(client))
+        succeed(client, claim_task(client))
     slow = client.tasks.enqueue("slow")
-    take_one(client, "slow")
+    claim_task(client, "slow")
     first = client.tasks.enqueue("after", depends_on=[*done, slow])
     many = client.tasks.enqueue_many([("job", None)] * 120)
     last = client.tasks.enqueue("last", depends_on=many)
 
-    said = client.tasks.why(first.id)
-    assert said == f"It waits for 1 of 3 tasks to end: slow {slow.id} (running)."
-    said = client.tasks.why(last.id)
-    assert said.startswith(f"It waits for 120 of 120 tasks to end: job {many[0].id} (ready), job")
-    assert said.endswith(" and 115 more.")
+    explanation = client.tasks.why(first.id)
+    assert explanation == f"It waits for 1 of 3 tasks to end: slow {slow.id} (running)."
+    explanation = client.tasks.why(last.id)
+    assert explanation.startswith(
+        f"It waits for 120 of 120 tasks to end: job {many[0].id} (ready), job"
+    )
+    assert explanation.endswith(" and 115 more.")
     assert last.get().spec.depends_on == tuple(one.id for one in many[:100])
 
 
-def test_why_does_without_tasks_that_are_gone(client: Client) -> None:
+def test_why_tolerates_a_deleted_dependency(client: Client) -> None:
     """A record that expired, or that somebody deleted, is no reason to fail."""
     first = client.tasks.enqueue("job")
     second = client.tasks.enqueue("job", depends_on=first)
@@ -58,8 +60,8 @@ def test_why_does_without_tasks_that_are_gone(client: Client) -> None:
     assert client.tasks.why(second.id) == "It waits for another task to end."
 
 
-def test_why_does_without_a_flow_that_is_gone(client: Client) -> None:
-    """As far as it can: the task is still there, its graph is not."""
+def test_why_tolerates_a_deleted_flow(client: Client) -> None:
+    """The task still exists, so `why` gives a shorter answer without the graph."""
     flow = Flow("gone")
     flow.chain("job", "job")
     view = client.flows.run(flow).get()
@@ -68,25 +70,25 @@ def test_why_does_without_a_flow_that_is_gone(client: Client) -> None:
     assert client.tasks.why(view.steps[1].id) == "It waits for another task to end."
 
 
-def test_a_task_ends_with_the_one_that_it_depends_on(client: Client) -> None:
-    """It cannot wait for ever for one that has failed."""
+def test_a_task_is_cancelled_when_its_dependency_fails(client: Client) -> None:
+    """It would otherwise wait forever."""
     first = client.tasks.enqueue("job")
     second = client.tasks.enqueue("job", depends_on=first)
 
-    bury(client, take_one(client))
+    fail(client, claim_task(client))
 
     with pytest.raises(TaskCancelled, match="failed or was cancelled"):
         second.result(timeout=60)
 
 
-def test_a_task_after_one_that_has_ended_starts_at_once(client: Client) -> None:
+def test_a_task_with_a_succeeded_dependency_is_ready_at_once(client: Client) -> None:
     """Whether it ends before or after the other is enqueued makes no difference."""
     first = client.tasks.enqueue("job")
-    succeed(client, take_one(client))
+    succeed(client, claim_task(client))
 
     client.tasks.enqueue("job", depends_on=[first], delay=0)
 
-    assert len(take(client)) == 1
+    assert len(claim_tasks(client)) == 1
 
 
 def test_tasks_of_two_shards_cannot_wait_for_each_other(sharded_url: str) -> None:
@@ -102,8 +104,8 @@ def test_tasks_of_two_shards_cannot_wait_for_each_other(sharded_url: str) -> Non
         assert client.tasks.enqueue("job", depends_on=[first]).id[9:11] == first.id[9:11]
 
 
-def test_dependencies_that_cannot_be_are_refused(client: Client) -> None:
-    """With nothing enqueued."""
+def test_invalid_dependencies_are_refused(client: Client) -> None:
+    """Nothing is enqueued."""
     for bad in ("x", [], [7], 7, ["0" * 21]):
         with pytest.raises(InvalidOption):
             client.tasks.enqueue("job", depends_on=bad)
@@ -112,6 +114,6 @@ def test_dependencies_that_cannot_be_are_refused(client: Client) -> None:
             client.tasks.enqueue("job", depends_on=["0" * 22], **option)
     with pytest.raises(TaskNotFound, match="no task"):
         client.tasks.enqueue("job", depends_on=[coordq.new_id()])
-    with pytest.raises(InvalidOption, match="all that enqueue_many"):
+    with pytest.raises(InvalidOption, match="all tasks of an enqueue_many"):
         client.tasks.enqueue_many([("job", None, {"depends_on": ["0" * 22]})])
     assert client.tasks.list() == []

@@ -1,4 +1,4 @@
-"""durability="replica": what a producer is told, in either client and in the shell."""
+"""durability="replica" in both clients and on the command line."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coordq import Agent, connect, connect_async, new_id
 from coordq.client.client import Client
 from coordq.errors import InvalidOption, NotReplicated
 from coordq.interfaces.cli.root import cli
-from tests.replicas import Guarded, Pair
+from tests.replicas import Pair, SentinelGroup
 from tests.waiting import wait_until_async
 
 pytestmark = pytest.mark.live
@@ -30,7 +30,7 @@ async def keep(text: str) -> str:
 
 @pytest.fixture(scope="module")
 def pair(server_binary: object) -> Iterator[Pair]:
-    """A master and its replica."""
+    """A primary and its replica."""
     assert server_binary
     with Pair() as pair:
         yield pair
@@ -38,28 +38,28 @@ def pair(server_binary: object) -> Iterator[Pair]:
 
 @pytest.fixture
 def client(pair: Pair, namespace: str) -> Iterator[Client]:
-    """On the master."""
+    """A client of the primary."""
     with connect(pair.master.url, namespace=namespace) as client:
         yield client
 
 
 @pytest.fixture(autouse=True)
-def _waits_fit(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
-    """A replica that is frozen need not be waited for in full; on a busy machine any other must."""
+def _wait_timeout(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+    """Uses a short WAIT timeout for a frozen replica, and a long one for a busy machine."""
     short = "frozen" in request.fixturenames
     monkeypatch.setattr("coordq.engine.replication.WAIT_S", 0.3 if short else 30.0)
 
 
 @pytest.fixture
 def frozen(pair: Pair) -> Iterator[None]:
-    """The replica is connected and says nothing."""
+    """The replica stays connected but acknowledges nothing."""
     pair.replica.pause()
     yield
     pair.replica.resume()
 
 
-def test_an_enqueue_that_a_replica_has_returns_as_usual(client: Client) -> None:
-    """One or many, by name or typed."""
+def test_a_replicated_enqueue_returns_normally(client: Client) -> None:
+    """Single, bulk and typed enqueues all take the option."""
     client.tasks.enqueue("job", durability="replica")
     many = client.tasks.enqueue_many([("job", {})] * 3, durability="replica")
     typed = keep.enqueue(client, "x")
@@ -70,8 +70,8 @@ def test_an_enqueue_that_a_replica_has_returns_as_usual(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("frozen")
-def test_who_is_not_confirmed_learns_what_is_done(client: Client) -> None:
-    """The task is there; the error names it, and enqueueing it again has one effect."""
+def test_an_unconfirmed_enqueue_raises_with_the_task_id(client: Client) -> None:
+    """The task is on the primary, and enqueueing it again creates no duplicate."""
     task_id = new_id()
     for _ in range(2):
         with pytest.raises(NotReplicated, match="The primary has it") as caught:
@@ -82,8 +82,8 @@ def test_who_is_not_confirmed_learns_what_is_done(client: Client) -> None:
 
 
 @pytest.mark.usefixtures("frozen")
-def test_a_bulk_is_enqueued_whole_and_then_told(client: Client) -> None:
-    """Only those that asked are named; none is left out because another was not confirmed."""
+def test_enqueue_many_enqueues_all_tasks_before_it_raises(client: Client) -> None:
+    """The error names only the tasks that asked for a replica."""
     items: list[Any] = [("job", {}, {"durability": "replica"}), ("job", {}), ("job", {})]
 
     with pytest.raises(NotReplicated) as caught:
@@ -93,8 +93,8 @@ def test_a_bulk_is_enqueued_whole_and_then_told(client: Client) -> None:
     assert client.queues.get("default").ready == 3
 
 
-def give_up(pair: Pair) -> bool:
-    """Whoever waits for the replica waits no longer; whether somebody did."""
+def unblock_waits(pair: Pair) -> bool:
+    """Unblocks all clients that are in WAIT, and returns whether there were any."""
     clients = pair.master.ask("CLIENT", "LIST").decode().splitlines()
     waiting = [line.split()[0].removeprefix("id=") for line in clients if "cmd=wait" in line]
     woken = [pair.master.ask("CLIENT", "UNBLOCK", id_) for id_ in waiting]
@@ -102,10 +102,10 @@ def give_up(pair: Pair) -> bool:
 
 
 @pytest.mark.usefixtures("frozen")
-def test_others_do_not_wait_with_those_who_wait(
+def test_other_enqueues_do_not_wait_for_the_replica(
     pair: Pair, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Concurrent async enqueues travel together, but only those that asked for a replica wait."""
+    """Concurrent async enqueues are batched, but only the durable ones wait."""
 
     async def run() -> None:
         monkeypatch.setattr("coordq.engine.replication.WAIT_S", 60.0)
@@ -118,10 +118,10 @@ def test_others_do_not_wait_with_those_who_wait(
             plain = await asyncio.gather(*(client.tasks.enqueue("job") for _ in range(20)))
             assert not any(task.done() for task in durable), "they wait for it"
             assert len({handle.id for handle in plain}) == 20
-            await wait_until_async(lambda: give_up(pair))
+            await wait_until_async(lambda: unblock_waits(pair))
             monkeypatch.setattr("coordq.engine.replication.WAIT_S", 0.3)
-            told = await asyncio.gather(*durable, return_exceptions=True)
-            assert all(isinstance(error, NotReplicated) for error in told)
+            errors = await asyncio.gather(*durable, return_exceptions=True)
+            assert all(isinstance(error, NotReplicated) for error in errors)
             with pytest.raises(NotReplicated):
                 await client.tasks.enqueue_many([("job", {})] * 2, durability="replica")
             assert (await client.queues.get("default")).ready == 42
@@ -129,17 +129,17 @@ def test_others_do_not_wait_with_those_who_wait(
     asyncio.run(run())
 
 
-def test_a_durability_that_does_not_exist_is_refused(client: Client) -> None:
-    """Before anything is sent."""
+def test_an_unknown_durability_is_refused(client: Client) -> None:
+    """The option is checked before anything is sent."""
     with pytest.raises(InvalidOption, match="primary, replica"):
         client.tasks.enqueue("job", durability="all")
 
 
-def test_without_a_replica_the_shell_says_so(redis_url: str, namespace: str) -> None:
-    """Exit code 1, the stable code, and nothing enqueued."""
-    words = ["--url", redis_url, "--namespace", namespace, "--json"]
+def test_the_cli_fails_without_a_replica(redis_url: str, namespace: str) -> None:
+    """It exits with 1, prints the error code and enqueues nothing."""
+    options = ["--url", redis_url, "--namespace", namespace, "--json"]
 
-    result = CliRunner().invoke(cli, ["enqueue", "job", "--durability", "replica", *words])
+    result = CliRunner().invoke(cli, ["enqueue", "job", "--durability", "replica", *options])
 
     assert result.exit_code == 1
     assert "not-replicated" in result.output
@@ -147,13 +147,13 @@ def test_without_a_replica_the_shell_says_so(redis_url: str, namespace: str) -> 
         assert client.stats().queues == ()
 
 
-def test_the_shell_asks_for_a_replica(pair: Pair, namespace: str) -> None:
-    """Also for each line of a file."""
-    where = ["--url", pair.master.url, "--namespace", namespace, "--json"]
+def test_the_cli_accepts_the_durability_option(pair: Pair, namespace: str) -> None:
+    """Each line of a file can also set it."""
+    options = ["--url", pair.master.url, "--namespace", namespace, "--json"]
     line = json.dumps({"name": "job", "options": {"durability": "replica"}})
 
-    one = CliRunner().invoke(cli, ["enqueue", "job", "--durability", "replica", *where])
-    many = CliRunner().invoke(cli, ["enqueue", "--file", "-", *where], input=f"{line}\n{line}\n")
+    one = CliRunner().invoke(cli, ["enqueue", "job", "--durability", "replica", *options])
+    many = CliRunner().invoke(cli, ["enqueue", "--file", "-", *options], input=f"{line}\n{line}\n")
 
     assert (one.exit_code, many.exit_code) == (0, 0)
     with connect(pair.master.url, namespace=namespace) as client:
@@ -162,14 +162,14 @@ def test_the_shell_asks_for_a_replica(pair: Pair, namespace: str) -> None:
 
 @pytest.mark.chaos
 @pytest.mark.usefixtures("server_binary")
-def test_what_a_replica_confirmed_survives_the_failover(namespace: str) -> None:
-    """The master is killed the moment the call returns."""
+def test_confirmed_tasks_survive_a_failover(namespace: str) -> None:
+    """The primary is killed as soon as the call returns."""
     with (
-        Guarded() as guarded,
-        connect(guarded.url, namespace=namespace, redis_timeout=60) as client,
+        SentinelGroup() as sentinel_group,
+        connect(sentinel_group.url, namespace=namespace, redis_timeout=60) as client,
     ):
         handles = client.tasks.enqueue_many([("job", {})] * 1200, durability="replica")
-        guarded.fail_over()
+        sentinel_group.fail_over()
 
         assert client.queues.get("default").ready == len(handles)
         assert all(handle.get().state == "ready" for handle in handles[::100])

@@ -1,4 +1,4 @@
-"""client.fleet: status with and without a leader, and what an operator knows better."""
+"""client.fleet: the status with and without a leader, and an operator's overrides."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from coordq.fleet.membership.member_list import (
 from coordq.work.heartbeat import HeartbeatRequest, heartbeat
 from tests.work.shard_client import ShardClient
 
-BEAT_MS = 20_000
-"""So slow that no test takes as long as a worker may be late."""
-LEASE_MS = 5 * BEAT_MS
+HEARTBEAT_MS = 20_000
+"""The interval is so long that no worker becomes suspect while a test runs."""
+LEASE_MS = 5 * HEARTBEAT_MS
 
 
 @pytest.fixture
@@ -36,62 +36,62 @@ def client(redis_url: str, namespace: str) -> Iterator[Client]:
 
 @pytest.fixture
 def shard(client: Client) -> ShardClient:
-    """What lies behind the client."""
+    """Direct access to the client's shard."""
     return ShardClient(client.engine)
 
 
-def live(shard: ShardClient, name: str, *, silent_ms: int = 0, **facts: Any) -> None:
-    """A worker that has beaten so long ago."""
-    info = {"zone": "a", "beat_ms": BEAT_MS, "lease_ms": LEASE_MS, "incarnation": 1}
+def add_worker(shard: ShardClient, name: str, *, silent_ms: int = 0, **facts: Any) -> None:
+    """Registers a worker whose last heartbeat was `silent_ms` ago."""
+    info = {"zone": "a", "beat_ms": HEARTBEAT_MS, "lease_ms": LEASE_MS, "incarnation": 1}
     text = json.dumps(info | facts).encode()
     shard.run(heartbeat(0, HeartbeatRequest(name, (), text, LEASE_MS)))
     shard.execute("ZADD", shard.key("workers"), shard.now_ms() - silent_ms, name)
 
 
-def healths(client: Client) -> dict[str, str]:
-    """Who is how well."""
+def health_by_worker(client: Client) -> dict[str, str]:
+    """Returns the health of each worker, by name."""
     return {worker.name: worker.health.value for worker in client.fleet.status().workers}
 
 
-def test_without_a_leader_the_beats_are_judged_here(client: Client, shard: ShardClient) -> None:
-    """Nobody who looks is left with nothing; it is said that nobody leads."""
-    live(shard, "fine")
-    live(shard, "late", silent_ms=50_000, zone="b")
-    live(shard, "gone", silent_ms=95_000)
+def test_without_a_leader_the_client_computes_health(client: Client, shard: ShardClient) -> None:
+    """The status comes from the heartbeats and shows that there is no leader."""
+    add_worker(shard, "fine")
+    add_worker(shard, "late", silent_ms=50_000, zone="b")
+    add_worker(shard, "gone", silent_ms=95_000)
 
     status = client.fleet.status()
 
     assert status.leader is None
-    assert healths(client) == {"fine": "healthy", "gone": "dead", "late": "suspect"}
+    assert health_by_worker(client) == {"fine": "healthy", "gone": "dead", "late": "suspect"}
     assert status.zones == {"a": {"dead": 1, "healthy": 1}, "b": {"suspect": 1}}
     assert (status.quorum.known, status.quorum.reachable) == (3, 2)
 
 
-def test_with_a_leader_its_judgement_counts(client: Client, shard: ShardClient) -> None:
-    """It knows more than one look can show: a partition, for one."""
+def test_with_a_leader_its_member_list_is_used(client: Client, shard: ShardClient) -> None:
+    """The leader knows more than one snapshot shows, such as a partition."""
     epoch = shard.run(acquire_leadership(LeaderCandidate("sup", lease_ms=60_000))).leader.epoch
-    live(shard, "fine")
-    said = client.fleet.status().workers[0]
+    add_worker(shard, "fine")
+    first_worker = client.fleet.status().workers[0]
     member = new_member(
-        "away", _introduced(), now_ms=shard.now_ms(), last_beat_ms=shard.now_ms() - 600_000
+        "away", _worker_info(), now_ms=shard.now_ms(), last_beat_ms=shard.now_ms() - 600_000
     )
     fields: dict[str, Any] = _fields(member) | {"health": WorkerHealth.PARTITIONED}
-    given_up = type(member)(**fields)
-    shard.run(update_members(epoch, [MemberChange("add", given_up)]))
+    partitioned = type(member)(**fields)
+    shard.run(update_members(epoch, [MemberChange("add", partitioned)]))
 
     status = client.fleet.status()
 
     assert status.leader is not None
     assert (status.leader.name, status.leader.epoch) == ("sup", epoch)
-    assert healths(client) == {"away": "partitioned", "fine": "healthy"}
-    assert said.name == "fine"
+    assert health_by_worker(client) == {"away": "partitioned", "fine": "healthy"}
+    assert first_worker.name == "fine"
     assert json.loads(json.dumps(status.to_json()))["leader"]["epoch"] == epoch
 
 
-def _introduced() -> Any:
+def _worker_info() -> Any:
     from coordq.fleet.membership.member_list import WorkerInfo
 
-    return WorkerInfo("b", BEAT_MS, LEASE_MS, 1, 0)
+    return WorkerInfo("b", HEARTBEAT_MS, LEASE_MS, 1, 0)
 
 
 def _fields(member: Any) -> dict[str, Any]:
@@ -100,34 +100,34 @@ def _fields(member: Any) -> dict[str, Any]:
     return {field.name: getattr(member, field.name) for field in dataclasses.fields(member)}
 
 
-def test_a_silent_worker_is_forgotten_with_what_it_held(client: Client, shard: ShardClient) -> None:
-    """Its claims go back at once, not when their leases end."""
+def test_forgetting_a_silent_worker_releases_its_claims(client: Client, shard: ShardClient) -> None:
+    """Its tasks are ready at once, not when their leases expire."""
     task_id = shard.enqueue()
     shard.claim_only(claimant="gone.1-aa/0.0:a", lease_ms=600_000)
-    live(shard, "gone.1-aa", silent_ms=50_000)
+    add_worker(shard, "gone.1-aa", silent_ms=50_000)
 
     assert client.fleet.forget("gone.1-aa", by="ada") == 1
 
     assert shard.state(task_id) == "ready"
     assert client.fleet.status().workers == ()
-    (told,) = [event for event in shard.events() if event.kind == "worker-forgotten"]
-    assert told.subject == "gone.1-aa"
-    assert told.detail == "by ada, who says it is gone; 1 claim goes back"
+    (forgotten,) = [event for event in shard.events() if event.kind == "worker-forgotten"]
+    assert forgotten.subject == "gone.1-aa"
+    assert forgotten.detail == "by ada, who says it is gone; 1 claim goes back"
 
 
-def test_a_worker_that_beats_is_not_forgotten(client: Client, shard: ShardClient) -> None:
+def test_a_live_worker_is_not_forgotten(client: Client, shard: ShardClient) -> None:
     """Its tasks would run twice; the error says how to end it."""
-    live(shard, "alive")
+    add_worker(shard, "alive")
 
     with pytest.raises(Refused, match="coordq workers stop alive"):
         client.fleet.forget("alive")
 
-    assert healths(client) == {"alive": "healthy"}
+    assert health_by_worker(client) == {"alive": "healthy"}
 
 
-def test_who_is_unknown_cannot_be_forgotten(client: Client, shard: ShardClient) -> None:
-    """The error names who there is."""
-    live(shard, "w1")
+def test_an_unknown_worker_cannot_be_forgotten(client: Client, shard: ShardClient) -> None:
+    """The error lists the known workers."""
+    add_worker(shard, "w1")
 
     with pytest.raises(WorkerNotFound, match="there are: w1"):
         client.fleet.forget("w2")
@@ -136,8 +136,8 @@ def test_who_is_unknown_cannot_be_forgotten(client: Client, shard: ShardClient) 
 
 
 def test_an_expected_size_replaces_the_count(client: Client, shard: ShardClient) -> None:
-    """And None counts again."""
-    live(shard, "w1")
+    """None restores the count of known workers."""
+    add_worker(shard, "w1")
     client.fleet.set_expected_size(5)
     expected = client.fleet.status().quorum
     client.fleet.set_expected_size(None)
@@ -148,21 +148,21 @@ def test_an_expected_size_replaces_the_count(client: Client, shard: ShardClient)
 
 
 @pytest.mark.parametrize("amount", [0, -1, 1.5, "5", True, 10**9])
-def test_an_absurd_size_is_refused(client: Client, amount: Any) -> None:
-    """Nothing was changed."""
+def test_an_invalid_size_is_refused(client: Client, amount: Any) -> None:
+    """The quorum stays unchanged."""
     with pytest.raises(InvalidOption):
         client.fleet.set_expected_size(amount)
 
     assert not client.fleet.status().quorum.expected
 
 
-def test_read_only_is_seen_told_and_ended(client: Client, shard: ShardClient) -> None:
-    """Who, why and since when; and a second word changes nothing."""
-    assert client.fleet.set_read_only(on=True, reason="moving house", by="ada")
-    assert not client.fleet.set_read_only(on=True, reason="moving house", by="ada")
+def test_read_only_mode_is_set_reported_and_cleared(client: Client, shard: ShardClient) -> None:
+    """The status names the operator and the reason; a repeated call changes nothing."""
+    assert client.fleet.set_read_only(on=True, reason="maintenance", by="ada")
+    assert not client.fleet.set_read_only(on=True, reason="maintenance", by="ada")
     mode = client.fleet.status().read_only
     task = client.tasks.enqueue("job", force=True)
-    words = client.tasks.why(task.id)
+    explanation = client.tasks.why(task.id)
     with pytest.raises(ReadOnly):
         client.tasks.enqueue_many([("job", {})] * 3)
     handles = client.tasks.enqueue_many([("job", {}), ("job", {}, {"force": True})], force=True)
@@ -171,17 +171,17 @@ def test_read_only_is_seen_told_and_ended(client: Client, shard: ShardClient) ->
     assert not client.fleet.set_read_only(on=False, by="ada")
 
     assert mode is not None
-    assert (mode.by_operator, mode.who, mode.reason) == (True, "ada", "moving house")
-    assert "an operator, ada, has stopped all new work (moving house)" in words
+    assert (mode.by_operator, mode.who, mode.reason) == (True, "ada", "maintenance")
+    assert "an operator, ada, has stopped all new work (maintenance)" in explanation
     assert len(handles) == 2
     assert client.fleet.status().read_only is None
     kinds = [(event.kind, event.detail) for event in shard.events() if event.subject == "fleet"]
-    assert kinds == [("read-only", "by ada: moving house"), ("writable", "by ada")]
+    assert kinds == [("read-only", "by ada: maintenance"), ("writable", "by ada")]
 
 
 @pytest.mark.parametrize(("on", "reason"), [("yes", ""), (1, ""), (True, 7)])
-def test_an_odd_order_is_refused(client: Client, on: Any, reason: Any) -> None:
-    """Nothing was changed."""
+def test_invalid_read_only_arguments_are_refused(client: Client, on: Any, reason: Any) -> None:
+    """The fleet stays writable."""
     with pytest.raises(InvalidOption):
         client.fleet.set_read_only(on, reason)
 
@@ -190,18 +190,16 @@ def test_an_odd_order_is_refused(client: Client, on: Any, reason: Any) -> None:
 
 @pytest.mark.parametrize("force", ["yes", 1, None])
 def test_force_is_true_or_false(client: Client, force: Any) -> None:
-    """Anything else is a mistake that would stop somebody's night."""
+    """A value that is merely truthy must not bypass read-only mode."""
     with pytest.raises(CoordqError, match="force="):
         client.tasks.enqueue("job", force=force)
 
 
-def test_what_agents_have_done_is_added_up_beside_what_was_measured(
-    client: Client, shard: ShardClient
-) -> None:
-    """Over workers, by what they say; of the last minute by what the leader says."""
+def test_agent_stats_combine_totals_and_recent_rates(client: Client, shard: ShardClient) -> None:
+    """Totals come from the workers' heartbeats, and recent rates from the leader's report."""
     done = {"succeeded": 3, "failed": 1, "worked_ms": 400, "running": 1}
     for name in ("w1", "w2"):
-        live(shard, name, agents=[{"name": "ada", "role": "critic"}], by_agent={"ada": done})
+        add_worker(shard, name, agents=[{"name": "ada", "role": "critic"}], by_agent={"ada": done})
     shard.run(publish_epoch(0, 7))
     recent = {"ended_s": 2.5, "success_percent": 50.0, "mean_ms": None}
     shard.run(set_leader_report(7, "rates", {"agents": {"ada": recent, "gone": recent}}, 60_000))
@@ -222,11 +220,11 @@ def test_what_agents_have_done_is_added_up_beside_what_was_measured(
     }
 
 
-async def test_the_async_door_does_the_same(
+async def test_the_async_client_behaves_the_same(
     redis_url: str, client: Client, shard: ShardClient
 ) -> None:
-    """Same names, same answers; forced and unforced orders do not travel together."""
-    live(shard, "w1", silent_ms=50_000, agents=[{"name": "ada"}])
+    """A forced enqueue passes read-only mode, and an unforced one does not."""
+    add_worker(shard, "w1", silent_ms=50_000, agents=[{"name": "ada"}])
     async with coordq.connect_async(redis_url, namespace=client.namespace) as aclient:
         status = await aclient.fleet.status()
         assert await aclient.fleet.agent_stats() == client.fleet.agent_stats()

@@ -1,4 +1,4 @@
-"""The flows door, with hands that do the tasks: what a caller is told, at once and in the end."""
+"""client.flows: status, results, cancel, retry and delete. The tests finish the tasks directly."""
 
 from __future__ import annotations
 
@@ -20,31 +20,31 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.work.flow.status.queries import get_graph_page
-from tests.client.hands import bury, end, succeed, take, take_one
+from tests.client.manual_worker import claim_task, claim_tasks, fail, finish_task, succeed
 from tests.waiting import wait_until
 
 
 def chain(*names: str) -> Flow:
-    """Tasks one after the other, each called by its key."""
+    """Returns a flow of sequential steps with these keys."""
     flow = Flow("chain")
     flow.chain(*(("job", None, {"key": name}) for name in names))
     return flow
 
 
 def states(client: Client, flow_id: str) -> dict[str, str]:
-    """Where each task stands, by key."""
-    return {node.key: node.state for node in client.flows.get(flow_id).steps}
+    """Returns the state of each step, by key."""
+    return {step.key: step.state for step in client.flows.get(flow_id).steps}
 
 
-def test_a_flow_is_looked_at_from_start_to_end(client: Client) -> None:
-    """The account, the tasks and the results are told by one handle."""
+def test_a_handle_shows_a_flow_from_start_to_end(client: Client) -> None:
+    """One handle gives the summary, the steps and the results."""
     handle = client.flows.run(chain("a", "b"))
     assert states(client, handle.id) == {"a": "ready", "b": "waiting"}
 
-    succeed(client, take_one(client), "first")
+    succeed(client, claim_task(client), "first")
     half = handle.summary()
     assert (half.left, half.succeeded, half.fraction, half.steps) == (1, 1, 0.5, ())
-    succeed(client, take_one(client), "second")
+    succeed(client, claim_task(client), "second")
 
     assert handle.result(timeout=60) == {"b": "second"}
     done = handle.get()
@@ -53,29 +53,29 @@ def test_a_flow_is_looked_at_from_start_to_end(client: Client) -> None:
 
 
 def test_a_plan_that_is_run_twice_is_one_flow(client: Client) -> None:
-    """A producer that does not know whether it was heard says it again."""
+    """A producer that got no reply can submit again safely."""
     plan = chain("a").plan()
 
     first, second = client.flows.run(plan), client.flows.run(plan)
 
     assert first.id == second.id
-    assert len(take(client, want=5)) == 1
+    assert len(claim_tasks(client, want=5)) == 1
 
 
-def test_a_flow_larger_than_a_page_is_submitted_and_looked_at(client: Client) -> None:
-    """500 tasks go in one call, and are looked at in one."""
+def test_a_flow_larger_than_a_page_is_submitted_and_read(client: Client) -> None:
+    """One call writes or reads at most 500 steps."""
     flow = Flow("large")
     flow.map("job", ({"n": n} for n in range(1203)), key="part").reduce("job", into="parts")
 
     view = client.flows.run(flow).get()
 
-    assert [node.key for node in view.steps[:2]] == ["part.0", "part.1"]
+    assert [step.key for step in view.steps[:2]] == ["part.0", "part.1"]
     assert (len(view.steps), len(view.edges), view.total) == (1204, 1203, 1204)
     assert client.engine.run(get_graph_page(view.id, 0)).pages == 3
 
 
 def test_waiting_is_woken_by_the_end_of_the_flow(client: Client, url: str) -> None:
-    """A thread that waits hears of the end; it does not have to ask."""
+    """A waiting thread is notified and does not have to poll."""
     handle = client.flows.run(chain("a"))
     found: list[Any] = []
     thread = threading.Thread(target=lambda: found.append(handle.result(timeout=60)))
@@ -84,24 +84,24 @@ def test_waiting_is_woken_by_the_end_of_the_flow(client: Client, url: str) -> No
     wait_until(lambda: client.engine.execute(0, "HGET", key, "mailbox"))
 
     with coordq.connect(url) as other:
-        succeed(other, take_one(other), 1)
+        succeed(other, claim_task(other), 1)
     thread.join(60)
 
     assert found == [{"a": 1}]
 
 
-def test_a_wait_that_is_too_short_says_so(client: Client) -> None:
-    """And the flow goes on."""
+def test_a_wait_times_out(client: Client) -> None:
+    """The error names the command that shows the flow."""
     handle = client.flows.run(chain("a"))
 
     with pytest.raises(WaitTimeout, match=f"coordq flow show {handle.id}"):
         handle.result(timeout=0.01)
 
 
-def test_a_failed_flow_tells_what_failed_and_why(client: Client) -> None:
-    """With the error of every task that failed, by key; those that could not run are not named."""
+def test_a_failed_flow_reports_its_failed_steps(client: Client) -> None:
+    """The error lists the failed steps by key, but not the steps that never ran."""
     handle = client.flows.run(chain("a", "b"))
-    bury(client, take_one(client), "no such host")
+    fail(client, claim_task(client), "no such host")
 
     with pytest.raises(FlowFailed, match="a: ValueError: no such host") as caught:
         handle.result(timeout=60)
@@ -111,30 +111,30 @@ def test_a_failed_flow_tells_what_failed_and_why(client: Client) -> None:
     assert states(client, handle.id) == {"a": "failed", "b": "cancelled"}
 
 
-def test_a_result_is_its_alternatives_when_a_task_failed(client: Client) -> None:
-    """Under the key of the task that was asked for."""
+def test_a_failed_step_has_the_result_of_its_fallback(client: Client) -> None:
+    """The result is under the key of the original step."""
     flow = Flow("robust")
     flow.task("job", key="a", fallback="other")
     handle = client.flows.run(flow)
-    bury(client, take_one(client))
-    succeed(client, take_one(client, "other"), "second best")
+    fail(client, claim_task(client))
+    succeed(client, claim_task(client, "other"), "second best")
 
     assert handle.result(timeout=60) == {"a": "second best"}
     assert handle.get().failures() == ()
 
 
 def test_a_flow_returns_the_result_of_a_step(client: Client) -> None:
-    """`returns`: not all results by key, and not those of what comes after the step."""
+    """With `returns`, the result is that step's alone, even when other steps follow it."""
     flow = Flow("sum")
     part = flow.task("job", key="part")
     flow.returns(flow.task("job", {"part": part}, key="total", fallback="other"))
-    flow.task("job", after=flow["total"], key="tell")
+    flow.task("job", after=flow["total"], key="notify")
     handle = client.flows.run(flow)
-    succeed(client, take_one(client), 1)
-    bury(client, take_one(client))
-    succeed(client, take_one(client, "other"), [1, 2])
+    succeed(client, claim_task(client), 1)
+    fail(client, claim_task(client))
+    succeed(client, claim_task(client, "other"), [1, 2])
     assert (handle.get().returns, handle.get().result) == ("total", None)
-    succeed(client, take_one(client), "told")
+    succeed(client, claim_task(client), "notified")
 
     assert handle.result(timeout=60) == [1, 2]
     view = handle.get()
@@ -142,26 +142,26 @@ def test_a_flow_returns_the_result_of_a_step(client: Client) -> None:
     assert handle.summary().result is None
 
 
-def test_a_flow_returns_nothing_when_its_step_was_left_out(client: Client) -> None:
-    """It has succeeded all the same."""
+def test_a_flow_returns_none_when_its_step_was_skipped(client: Client) -> None:
+    """The flow still succeeds."""
     flow = Flow("maybe")
     first = flow.task("job", key="first")
     flow.returns(flow.task("job", after=first, when="result > 1", key="second"))
     handle = client.flows.run(flow)
-    succeed(client, take_one(client), 1)
+    succeed(client, claim_task(client), 1)
 
     assert handle.result(timeout=60) is None
     assert (handle.get().state, handle.get().result) == ("succeeded", None)
 
 
-def test_a_flow_that_failed_returns_its_failures(client: Client) -> None:
-    """Whether the step that it returns has succeeded or not."""
+def test_a_failed_flow_has_no_result(client: Client) -> None:
+    """It has none even when the step that it returns has succeeded."""
     flow = Flow("half")
     flow.returns(flow.task("job", key="a"))
     flow.task("other", key="b")
     handle = client.flows.run(flow)
-    succeed(client, take_one(client), 1)
-    bury(client, take_one(client, "other"))
+    succeed(client, claim_task(client), 1)
+    fail(client, claim_task(client, "other"))
 
     with pytest.raises(FlowFailed, match="b: ValueError"):
         handle.result(timeout=60)
@@ -169,7 +169,7 @@ def test_a_flow_that_failed_returns_its_failures(client: Client) -> None:
 
 
 def test_flows_are_listed_newest_first(client: Client) -> None:
-    """All, or those of a state or a name."""
+    """The list can be filtered by state and by name."""
     first, second = client.flows.run(chain("a")), client.flows.run(chain("b"))
     first.cancel()
 
@@ -182,12 +182,14 @@ def test_flows_are_listed_newest_first(client: Client) -> None:
 def test_a_cancelled_flow_starts_nothing_new(client: Client) -> None:
     """Its tasks are cancelled, those that run are asked to stop, and it ends when they have."""
     handle = client.flows.run(chain("a", "b"))
-    held = take_one(client)
+    held = claim_task(client)
 
     handle.cancel("not needed")
     assert states(client, handle.id) == {"a": "running", "b": "cancelled"}
     assert client.tasks.get(held.id).cancel_requested
-    end(client, held, "cancelled", {"reason": "cancelled", "type": "x", "message": "stopped"})
+    finish_task(
+        client, held, "cancelled", {"reason": "cancelled", "type": "x", "message": "stopped"}
+    )
 
     with pytest.raises(FlowFailed, match="was cancelled"):
         handle.result(timeout=60)
@@ -195,38 +197,38 @@ def test_a_cancelled_flow_starts_nothing_new(client: Client) -> None:
         handle.cancel()
 
 
-def test_what_failed_is_run_again(client: Client) -> None:
-    """What has succeeded keeps its result; only a flow that did not succeed is run again."""
+def test_retry_runs_the_failed_steps_again(client: Client) -> None:
+    """Succeeded steps keep their results, and a succeeded flow cannot be retried."""
     handle = client.flows.run(chain("a", "b", "c"))
-    succeed(client, take_one(client), 1)
-    bury(client, take_one(client))
+    succeed(client, claim_task(client), 1)
+    fail(client, claim_task(client))
 
     handle.retry()
     assert states(client, handle.id) == {"a": "succeeded", "b": "ready", "c": "waiting"}
-    succeed(client, take_one(client), 2)
-    succeed(client, take_one(client), 3)
+    succeed(client, claim_task(client), 2)
+    succeed(client, claim_task(client), 3)
 
     assert handle.result(timeout=60) == {"c": 3}
     with pytest.raises(Conflict):
         handle.retry()
 
 
-def test_word_of_an_earlier_end_is_not_taken_for_the_last(client: Client) -> None:
-    """A letter that nobody fetched may be about the time before a retry."""
+def test_a_notification_from_before_a_retry_is_ignored(client: Client) -> None:
+    """The mailbox may still hold the notification of the earlier failure."""
     handle = client.flows.run(chain("a"))
     with pytest.raises(WaitTimeout):
         handle.result(timeout=0.01)
-    bury(client, take_one(client))
+    fail(client, claim_task(client))
     handle.retry()
 
     with pytest.raises(WaitTimeout):
         handle.result(timeout=0.05)
-    succeed(client, take_one(client), 1)
+    succeed(client, claim_task(client), 1)
     assert handle.result(timeout=60) == {"a": 1}
 
 
-def test_a_flow_grows_from_outside(client: Client) -> None:
-    """New tasks come after tasks that are there, by their keys; a key is taken only once."""
+def test_a_client_adds_steps_to_a_running_flow(client: Client) -> None:
+    """New steps depend on existing steps by key, and keys are unique."""
     handle = client.flows.run(chain("a"))
     more = chain("b", "c")
 
@@ -239,24 +241,24 @@ def test_a_flow_grows_from_outside(client: Client) -> None:
     with pytest.raises(InvalidFlow, match="no task 'x'"):
         client.flows.add_tasks(handle.id, chain("d"), after=["x"])
     for result in (1, 2, 3):
-        succeed(client, take_one(client), result)
+        succeed(client, claim_task(client), result)
     assert handle.result(timeout=60) == {"c": 3}
     with pytest.raises(FlowEnded):
         client.flows.add_tasks(handle.id, chain("d"))
 
 
-def test_a_flow_that_has_ended_can_be_forgotten(client: Client) -> None:
-    """With its tasks; one that runs is to be cancelled first."""
+def test_a_finished_flow_can_be_deleted(client: Client) -> None:
+    """Its tasks are deleted too; a running flow must be cancelled first."""
     handle = client.flows.run(chain("a"))
     with pytest.raises(Conflict):
         client.flows.delete(handle.id)
-    held = take_one(client)
+    held = claim_task(client)
     succeed(client, held)
 
     client.flows.delete(handle.id)
 
-    for look in (handle.get, lambda: client.flows.delete(handle.id)):
+    for call in (handle.get, lambda: client.flows.delete(handle.id)):
         with pytest.raises(FlowNotFound):
-            look()
+            call()
     with pytest.raises(TaskNotFound):
         client.tasks.get(held.id)

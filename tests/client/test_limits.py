@@ -1,4 +1,4 @@
-"""client.limits, in both doors and over several shards."""
+"""client.limits, in both clients and over several shards."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from coordq.work.claim import claim
 from tests.work.shard_client import claim_request
 
 
-def claimed(client: Client) -> list[Any]:
-    """Whatever may start now, on all shards."""
+def claim_all(client: Client) -> list[Any]:
+    """Claims all tasks that may start now, on all shards."""
     return [
         one
         for shard in range(client.engine.shards)
@@ -25,8 +25,8 @@ def claimed(client: Client) -> list[Any]:
     ]
 
 
-def test_a_limit_is_set_seen_and_taken_away(client: Client) -> None:
-    """And nothing of it stays."""
+def test_a_limit_is_set_read_and_deleted(client: Client) -> None:
+    """A deleted limit is no longer listed."""
     view = client.limits.set("openai", rate="100/min", concurrency=4)
 
     assert (view.slot, view.is_exact, view.waiting, view.paused_ms) == ("openai", True, 0, 0)
@@ -36,7 +36,7 @@ def test_a_limit_is_set_seen_and_taken_away(client: Client) -> None:
     assert client.limits.list() == []
 
 
-def test_a_limit_that_is_not_there_says_which_are(client: Client) -> None:
+def test_an_unknown_limit_lists_the_known_ones(client: Client) -> None:
     """A misspelt name is found at once."""
     client.limits.set("openai", rate="100/min")
 
@@ -47,14 +47,14 @@ def test_a_limit_that_is_not_there_says_which_are(client: Client) -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("inf"), "5", True, timedelta(days=400)])
-def test_a_pause_has_a_length_that_makes_sense(client: Client, seconds: Any) -> None:
-    """Or none, and lasts until it is ended."""
+def test_an_invalid_pause_duration_is_refused(client: Client, seconds: Any) -> None:
+    """A duration must be positive and bounded; an indefinite pause has none."""
     with pytest.raises(InvalidLimit):
         client.limits.pause("openai", seconds)
 
 
-def test_a_pause_is_seen_and_ended(client: Client) -> None:
-    """There need not be such a limit."""
+def test_a_pause_is_listed_until_it_is_resumed(client: Client) -> None:
+    """A name can be paused without a limit of that name."""
     client.limits.pause("openai")
     client.limits.pause("slow", timedelta(minutes=1))
     paused = {view.slot: view.paused_ms for view in client.limits.list()}
@@ -66,15 +66,15 @@ def test_a_pause_is_seen_and_ended(client: Client) -> None:
     assert client.limits.list() == []
 
 
-def test_tasks_of_one_limit_meet_on_one_shard(sharded_url: str) -> None:
-    """So that it holds for all of them together."""
+def test_tasks_of_one_limit_go_to_one_shard(sharded_url: str) -> None:
+    """One shard can enforce the limit for all of them."""
     with coordq.connect(sharded_url) as client:
         client.limits.set("openai", concurrency=3)
         handles = [
             client.tasks.enqueue("job", limits=[f"openai:{key}"]) for key in "ab" for _ in range(8)
         ]
 
-        taken = Counter(one.spec.limits for one in claimed(client))
+        taken = Counter(one.spec.limits for one in claim_all(client))
 
         assert taken == {("openai:a",): 3, ("openai:b",): 3}
         assert len({shard_of(handle.id) for handle in handles}) <= 2
@@ -83,22 +83,22 @@ def test_tasks_of_one_limit_meet_on_one_shard(sharded_url: str) -> None:
 
 
 def test_shards_share_the_limit_of_a_queue(sharded_url: str) -> None:
-    """Each keeps its part; a look adds them up."""
+    """Each shard enforces its share, and `get` adds them up."""
     with coordq.connect(sharded_url) as client:
         client.limits.set("queue:default", concurrency=8)
         client.tasks.enqueue_many([("job", {})] * 40)
 
-        assert len(claimed(client)) == 8
+        assert len(claim_all(client)) == 8
         view = client.limits.get("queue:default")
         assert (view.running, view.waiting) == (8, 32)
         assert view.limit is not None
         assert view.limit.concurrency == 8
         client.limits.delete("queue:default")
-        assert len(claimed(client)) == 32
+        assert len(claim_all(client)) == 32
 
 
-async def test_the_async_door_does_the_same(url: str) -> None:
-    """With await."""
+async def test_the_async_client_behaves_the_same(url: str) -> None:
+    """Each method is called once."""
     async with coordq.connect_async(url) as client:
         await client.limits.set("openai", budget="5/day")
         await client.limits.pause("openai", 60)

@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 
 import coordq
+from coordq.client.sync_api.base import APIBase
+from coordq.work.handlers.task_function import AsyncTypedHandle, TypedHandle
 
 ROOT = Path(__file__).parents[2]
 GENERATOR = ROOT / "scripts" / "generate_sync_client.py"
@@ -20,13 +22,14 @@ APIS = ROOT / "coordq" / "client" / "async_api"
 
 
 def pairs() -> Iterator[tuple[type, type]]:
-    """Each public async class with its sync twin."""
+    """Yields each class of the async API with its sync counterpart, the sync one first."""
+    yield TypedHandle, AsyncTypedHandle
     for path in sorted(APIS.glob("*.py")):
-        there = importlib.import_module(f"coordq.client.async_api.{path.stem}")
-        here = importlib.import_module(f"coordq.client.sync_api.{path.stem}")
-        for name, kind in vars(there).items():
-            if inspect.isclass(kind) and kind.__module__ == there.__name__:
-                yield getattr(here, name.removeprefix("Async")), kind
+        async_side = importlib.import_module(f"coordq.client.async_api.{path.stem}")
+        sync_side = importlib.import_module(f"coordq.client.sync_api.{path.stem}")
+        for name, kind in vars(async_side).items():
+            if inspect.isclass(kind) and kind.__module__ == async_side.__name__:
+                yield getattr(sync_side, name.removeprefix("Async")), kind
 
 
 every_pair = pytest.mark.parametrize(
@@ -43,8 +46,14 @@ def public(kind: type) -> dict[str, Callable[..., Any]]:
     }
 
 
-def test_the_sync_client_is_current() -> None:
-    """Whoever changes the async client generates the sync one anew."""
+def properties(kind: type) -> set[str]:
+    """The names of the public properties of a class and its bases."""
+    members = inspect.getmembers(kind, lambda value: isinstance(value, property))
+    return {name for name, _ in members if not name.startswith("_")}
+
+
+def test_the_generated_sync_client_is_current() -> None:
+    """A change to the async client requires running the generator."""
     done = subprocess.run(
         [sys.executable, GENERATOR, "--check"], capture_output=True, text=True, check=False
     )
@@ -53,24 +62,37 @@ def test_the_sync_client_is_current() -> None:
 
 
 def test_all_parts_of_the_client_are_compared() -> None:
-    """No API is left out: each one of a client is among the pairs."""
-    compared = {sync for sync, _ in pairs()}
+    """The pairs include every API of a client, nested or not, and every exported async class."""
+    compared = dict(pairs())
 
     with coordq.connect("fake://") as client:
-        apis = {type(value) for name, value in vars(client).items() if name[0] != "_"}
-        assert apis - {type(client.engine)} <= compared
-        assert type(client.bus.dead_letters) in compared
+        apis = [value for name, value in vars(client).items() if name[0] != "_"]
+        nested = [one for api in apis for one in vars(api).values() if isinstance(one, APIBase)]
+        assert client.bus.dead_letters in nested
+        assert {type(api) for api in apis + nested} - {type(client.engine)} <= set(compared)
+    exported = {getattr(coordq, name) for name in coordq.__all__ if name.startswith("Async")}
+    assert exported <= set(compared.values())
+
+
+@every_pair
+def test_both_have_the_same_properties_and_protocols(sync: type, asynchronous: type) -> None:
+    """Subscriptions are not generated, so a property, `with` or `for` could be on one side only."""
+    # The async waiter has one mailbox, as a plain attribute; the sync one has one per thread.
+    per_thread = {"mailbox"} if sync.__name__ == "CompletionWaiter" else set()
+    assert properties(sync) - per_thread == properties(asynchronous)
+    for name in ("enter", "exit", "iter", "next"):
+        assert hasattr(sync, f"__{name}__") == hasattr(asynchronous, f"__a{name}__"), name
 
 
 @every_pair
 def test_both_have_the_same_methods(sync: type, asynchronous: type) -> None:
     """Moving code from one client to the other means adding `await`, nothing else."""
-    there = public(asynchronous)
+    async_side = public(asynchronous)
 
-    assert set(public(sync)) == set(there)
+    assert set(public(sync)) == set(async_side)
     for name, function in public(sync).items():
         ours = inspect.signature(function).parameters
-        theirs = inspect.signature(there[name]).parameters
+        theirs = inspect.signature(async_side[name]).parameters
         assert [(at.name, at.default, at.kind) for at in ours.values()] == [
             (at.name, at.default, at.kind) for at in theirs.values()
         ], name
@@ -78,7 +100,7 @@ def test_both_have_the_same_methods(sync: type, asynchronous: type) -> None:
 
 
 def test_the_two_ways_to_connect_take_the_same_arguments() -> None:
-    """Connect and connect_async differ by their name."""
+    """`connect` and `connect_async` differ only in name."""
     ours = inspect.signature(coordq.connect).parameters
     theirs = inspect.signature(coordq.connect_async).parameters
 

@@ -1,4 +1,4 @@
-"""The schedules door: what both clients promise."""
+"""client.schedules, in both clients."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from coordq.ids import shard_of
 from coordq.work.schedules import store
 
 
-def test_a_life_of_a_schedule(client: Client) -> None:
-    """From add to rm."""
+def test_the_lifecycle_of_a_schedule(client: Client) -> None:
+    """A schedule is added, triggered, paused, resumed and deleted."""
     added = client.schedules.add("s", "job", {"n": 1}, every=timedelta(hours=1), queue="slow")
     assert (added.change, added.state, added.name) == ("added", "active", "s")
 
@@ -30,8 +30,8 @@ def test_a_life_of_a_schedule(client: Client) -> None:
     assert client.schedules.list() == []
 
 
-async def test_the_async_door_does_the_same(url: str) -> None:
-    """Word for word, awaited."""
+async def test_the_async_client_behaves_the_same(url: str) -> None:
+    """Each method is called at least once."""
     async with coordq.connect_async(url) as client:
         added = await client.schedules.add("s", "job", {"n": 1}, every=3600)
         handle = await client.schedules.trigger("s")
@@ -46,8 +46,8 @@ async def test_the_async_door_does_the_same(url: str) -> None:
             await client.schedules.get("s")
 
 
-def test_pausing_twice_is_pausing(client: Client) -> None:
-    """And a resume after it is one resume."""
+def test_pause_and_resume_are_idempotent(client: Client) -> None:
+    """A repeated call returns the same view."""
     client.schedules.add("s", "job", every=3600)
     paused = client.schedules.pause("s")
 
@@ -64,8 +64,8 @@ def test_a_replaced_schedule_stays_paused(client: Client) -> None:
     assert client.schedules.add("s", "job", every=60, replace=True).state == "paused"
 
 
-def test_next_runs_are_as_many_as_are_left(client: Client) -> None:
-    """Of a schedule with an end, or none at all."""
+def test_next_runs_stops_at_the_end_of_the_schedule(client: Client) -> None:
+    """It may return fewer times than requested; a negative count is refused."""
     now = client.schedules.add("probe", "job", every=3600).added_ms / 1000
     client.schedules.add("s", "job", every=60, start=now + 100, end=now + 300)
 
@@ -76,8 +76,8 @@ def test_next_runs_are_as_many_as_are_left(client: Client) -> None:
         client.schedules.next_runs("s", -1)
 
 
-def test_a_trigger_meets_what_an_enqueue_meets(client: Client) -> None:
-    """A full queue, and a fleet that takes no work."""
+def test_a_trigger_is_refused_like_an_enqueue(client: Client) -> None:
+    """It respects a full queue and read-only mode."""
     client.schedules.add("s", "job", every=3600)
     client.queues.set("default", max_backlog=1)
     client.schedules.trigger("s")
@@ -90,7 +90,7 @@ def test_a_trigger_meets_what_an_enqueue_meets(client: Client) -> None:
 
 
 def test_an_unreadable_schedule_may_be_replaced(client: Client) -> None:
-    """Whoever sets it down anew knows what it should be; by accident it is not done."""
+    """It takes `replace=True`, so that nothing is overwritten by accident."""
     client.schedules.add("s", "job", every=3600)
     key = f"cq:{{{client.namespace}.0}}:schedule:s"
     client.engine.execute(0, "DEL", key)
@@ -102,7 +102,7 @@ def test_an_unreadable_schedule_may_be_replaced(client: Client) -> None:
 
 
 def test_many_schedules_are_all_listed(sharded_url: str) -> None:
-    """Over the pages of a shard and over shards, by name."""
+    """The list covers all pages of all shards, sorted by name."""
     names = [f"s{number:03}" for number in range(2 * store.PAGE)]
     with coordq.connect(sharded_url) as client:
         for name in names:

@@ -1,4 +1,4 @@
-"""The tenants door, on both clients, and on a namespace of several shards."""
+"""client.tenants, in both clients and over several shards."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from coordq.errors import InvalidLimit, InvalidName, TenantNotFound
 from coordq.work.tenants import TenantView
 
 
-def test_a_tenant_is_known_once_it_has_come(client: coordq.Client) -> None:
-    """With the weight 1, and what it waits for."""
+def test_a_tenant_is_listed_after_its_first_task(client: coordq.Client) -> None:
+    """It has the default weight of 1 and shows its backlog."""
     assert client.tenants.list() == []
 
     client.tasks.enqueue("job", tenant="acme")
@@ -21,8 +21,8 @@ def test_a_tenant_is_known_once_it_has_come(client: coordq.Client) -> None:
     assert client.tasks.get(client.tasks.enqueue("job", tenant="b").id).spec.tenant == "b"
 
 
-def test_a_weight_may_be_set_before_a_tenant_comes(client: coordq.Client) -> None:
-    """As an operator would: first the contract, then the work."""
+def test_a_weight_may_be_set_before_the_first_task(client: coordq.Client) -> None:
+    """An operator configures a tenant before it sends work."""
     assert client.tenants.set_weight("acme", 2.5) == TenantView("acme", 2.5, started=0, backlog=0)
     assert client.tenants.get("acme").to_json() == {
         "name": "acme",
@@ -37,8 +37,8 @@ def test_a_weight_may_be_set_before_a_tenant_comes(client: coordq.Client) -> Non
     assert client.tenants.list() == []
 
 
-def test_a_weight_may_count_at_one_queue(sharded_url: str) -> None:
-    """On all shards, also before tenant and queue are there; and be forgotten by itself."""
+def test_a_weight_may_apply_to_one_queue(sharded_url: str) -> None:
+    """It can be set before the tenant and the queue exist, and deleted separately."""
     with coordq.connect(sharded_url) as client:
         assert client.tenants.set_weight("acme", 9, queue="mail").queues == {"mail": 9}
         client.tenants.set_weight("acme", 2)
@@ -53,8 +53,8 @@ def test_a_weight_may_count_at_one_queue(sharded_url: str) -> None:
             client.tenants.set_weight("acme", 1, queue="no spaces")
 
 
-def test_who_never_came_is_not_found(client: coordq.Client) -> None:
-    """Neither looked at nor forgotten; the message says where to look."""
+def test_an_unknown_tenant_is_not_found(client: coordq.Client) -> None:
+    """Both `get` and `delete` name the command that lists tenants."""
     for attempt in (client.tenants.get, client.tenants.delete):
         with pytest.raises(TenantNotFound, match="coordq tenant list") as caught:
             attempt("nobody")
@@ -62,17 +62,17 @@ def test_who_never_came_is_not_found(client: coordq.Client) -> None:
 
 
 def test_a_bad_weight_changes_nothing(client: coordq.Client) -> None:
-    """It is refused before the first shard hears of it."""
+    """It is refused before any shard is written."""
     with pytest.raises(InvalidLimit):
         client.tenants.set_weight("acme", 0)
 
     assert client.tenants.list() == []
 
 
-def test_the_async_door_does_the_same(redis_url: str, namespace: str) -> None:
-    """Name by name."""
+def test_the_async_client_behaves_the_same(redis_url: str, namespace: str) -> None:
+    """Each method is called at least once."""
 
-    async def visit() -> None:
+    async def run() -> None:
         async with coordq.connect_async(redis_url, namespace=namespace) as client:
             await client.tasks.enqueue("job", tenant="acme")
             assert await client.tenants.set_weight("acme", 3) == TenantView("acme", 3, 0, 1)
@@ -80,11 +80,11 @@ def test_the_async_door_does_the_same(redis_url: str, namespace: str) -> None:
             await client.tenants.delete("acme")
             assert (await client.tenants.get("acme")).weight == 1
 
-    asyncio.run(visit())
+    asyncio.run(run())
 
 
-def test_shards_are_put_together() -> None:
-    """A tenant's tasks lie on all of them; its weight is the same on each."""
+def test_the_views_of_shards_are_merged() -> None:
+    """Counts are added up; the weight is the same on each shard."""
     from coordq.work.tenants import merge_tenants
 
     parts = [TenantView("b", 1, 1, 1), TenantView("a", 3, 10, 2), TenantView("a", 3, 5, 4)]

@@ -2,7 +2,7 @@
 
 A test that takes `engine_url` runs once for each: the fake, the embedded server (with the
 redis-server 6.2 of the wheel, our oldest), a server (`redis-server` 7 or newer from PATH), a
-Valkey, a Cluster of three, and a Sentinel. What is not on this machine is skipped, with the
+Valkey, a Cluster of three, and a Sentinel. An engine that is missing is skipped, with the
 reason. Choose some with `-k "cluster or sentinel"`.
 
 Servers are shared by the whole run: isolate a test by its `namespace`.
@@ -20,7 +20,7 @@ import pytest
 
 from coordq.engine.sync_engine import open_engine
 from tests.clusters import Cluster
-from tests.replicas import Guarded
+from tests.replicas import SentinelGroup
 from tests.servers import Server, binary_on_path, bundled_binary
 
 ENGINES = ("fake", "embedded", "server", "valkey", "cluster", "sentinel")
@@ -93,6 +93,6 @@ def cluster_url(cluster: Cluster) -> str:
 
 
 @pytest.fixture(scope="session")
-def sentinel_url(guarded: Guarded) -> str:
+def sentinel_url(sentinel_group: SentinelGroup) -> str:
     """A master and its replica behind a Sentinel."""
-    return guarded.url
+    return sentinel_group.url

@@ -11,36 +11,38 @@ TASKS = 600
 """More than a page."""
 
 
-def audits(client: Client, *, look: bool) -> list[AuditReport]:
+def audits(client: Client, *, dry_run: bool) -> list[AuditReport]:
     """One audit of each shard."""
     reports = []
     for shard in range(client.engine.shards):
-        *_, report = run(client.engine, look=look, shard=shard)
+        *_, report = run(client.engine, dry_run=dry_run, shard=shard)
         reports.append(report)
     return reports
 
 
 def test_damage_on_each_shard_is_repaired(real_engine_url: str, namespace: str) -> None:
-    """Counters, lines, leases and due moments; on a Cluster every shard is on its own."""
+    """Counters, ready sets, leases and due times are damaged; each shard has its own audit."""
     with connect(real_engine_url, namespace=namespace) as client:
         client.tasks.enqueue_many([("echo", {"n": n}) for n in range(TASKS)])
         client.tasks.enqueue_many([("later", {"n": n}) for n in range(50)], delay=600)
         held = [client.tasks.claim(task.id, claimant="w1/0:a") for task in client.tasks.list()[:40]]
         assert len(held) == 40
-        assert [one for report in audits(client, look=True) for one in report.findings] == []
+        assert [one for report in audits(client, dry_run=True) for one in report.findings] == []
         for shard in range(client.engine.shards):
             root = keys.root(namespace, shard)
             client.engine.execute(shard, "DEL", f"{root}lease", f"{root}ready:default:2echo")
             client.engine.execute(shard, "DEL", f"{root}due", f"{root}queues")
             client.engine.execute(shard, "HINCRBY", f"{root}queue:default", "bytes", 5)
 
-        found = audits(client, look=False)
+        found = audits(client, dry_run=False)
 
         assert sum(report.tasks for report in found) == TASKS + 50
         findings = [one.problem for report in found for one in report.findings]
-        assert sum(wrong.startswith("it ran without a lease") for wrong in findings) == 40
-        assert sum(wrong.startswith("it was scheduled for no moment") for wrong in findings) == 50
-        assert sum(wrong.startswith("it was ready and") for wrong in findings) == TASKS - 40
-        assert sum(wrong.startswith("bytes was booked") for wrong in findings) == len(found)
-        assert [one for report in audits(client, look=True) for one in report.findings] == []
+        assert sum(problem.startswith("it ran without a lease") for problem in findings) == 40
+        assert (
+            sum(problem.startswith("it was scheduled for no moment") for problem in findings) == 50
+        )
+        assert sum(problem.startswith("it was ready and") for problem in findings) == TASKS - 40
+        assert sum(problem.startswith("bytes was booked") for problem in findings) == len(found)
+        assert [one for report in audits(client, dry_run=True) for one in report.findings] == []
         assert client.queues.get("default").backlog == TASKS + 50

@@ -11,8 +11,8 @@ from tests.waiting import wait_until
 TOPICS = ("orders.created", "orders.paid", "orders.sent", "invoices.made")
 
 
-def test_messages_are_published_taken_and_settled(engine_url: str, namespace: str) -> None:
-    """On all shards: lanes, redelivery, dead letters, revival, and the books at the end."""
+def test_messages_are_published_received_and_acknowledged(engine_url: str, namespace: str) -> None:
+    """Redelivery, dead letters and requeueing work on all shards, and no entry is left."""
     with connect(engine_url, namespace=namespace) as client:
         with client.bus.subscribe("orders.*", group="g", max_deliveries=2) as messages:
             items = [(topic, n) for n in range(5) for topic in TOPICS]
@@ -43,7 +43,7 @@ def test_messages_are_published_taken_and_settled(engine_url: str, namespace: st
 
 
 def test_causal_order(engine_url: str, namespace: str) -> None:
-    """Lanes and shards overtake: what comes after something is handed out so, or says it is not."""
+    """Priorities and shards reorder messages; each follows its causes or lists them as missing."""
     ada = CausalContext("ada")
     with connect(engine_url, namespace=namespace) as client:
         with client.bus.subscribe("**", group="g", order="causal", causal_timeout=600) as messages:
@@ -64,7 +64,7 @@ def test_causal_order(engine_url: str, namespace: str) -> None:
 
 
 def test_mailboxes_and_broadcasts(engine_url: str, namespace: str) -> None:
-    """Whatever shard each is on."""
+    """The mailboxes may be on different shards."""
     with connect(engine_url, namespace=namespace) as client:
         agents = ("ada", "bob", "eve")
         boxes = {agent: client.bus.subscribe(f"@{agent}") for agent in agents}

@@ -1,4 +1,4 @@
-"""Schedules on every engine: what is promised on one is promised on all."""
+"""Schedules behave the same on every engine."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def client(engine_url: str, namespace: str) -> Iterator[Client]:
         yield client
 
 
-def test_a_slot_is_fired_once_and_its_end_remembered(client: Client) -> None:
-    """On the schedule's shard, wherever that lives."""
+def test_an_occurrence_fires_once_and_its_outcome_is_recorded(client: Client) -> None:
+    """A repeated call must not enqueue a second task."""
     client.schedules.add("s", "job", {"n": 1}, every=3600)
     shard_index = store.shard_of_schedule("s", client.engine.shards)
     shard = ShardClient(client.engine, shard_index)
@@ -52,7 +52,7 @@ def test_a_slot_is_fired_once_and_its_end_remembered(client: Client) -> None:
     shard.audit()
 
 
-def test_doors_work_on_all_shards(client: Client) -> None:
+def test_the_schedules_api_works_on_all_shards(client: Client) -> None:
     """Ten schedules fall on several shards of a Cluster."""
     names = [f"s{number}" for number in range(10)]
     for name in names:

@@ -10,35 +10,35 @@ from tests.work.shard_client import ShardClient, task_request, task_requests
 WEIGHTS = {"a": 1.0, "b": 2.5, "c": 0.3}
 
 
-def by_definition(amount: int) -> list[str]:
-    """Whoever has the lowest pass is next; a turn adds 1 / weight, as coming did."""
+def expected_order(amount: int) -> list[str]:
+    """Stride scheduling: the lowest pass is next; joining and each turn add 1 / weight."""
     passes = {tenant: 1.0 + (tenant != "a") / weight for tenant, weight in WEIGHTS.items()}
-    order_of = []
+    order = []
     for _ in range(amount):
         first = min(passes, key=lambda tenant: (passes[tenant], tenant))
-        order_of.append(first)
+        order.append(first)
         passes[first] += 1 / WEIGHTS[first]
-    return order_of
+    return order
 
 
 def test_tenants_take_turns(engine_url: str, namespace: str) -> None:
-    """In one order, to the last bit of a pass: it is kept as text between calls."""
+    """The order is exact, although a pass is stored as text between calls."""
     with connect(engine_url, namespace=namespace) as client:
         shard = ShardClient(client.engine)
         for tenant, weight in WEIGHTS.items():
             client.tenants.set_weight(tenant, weight)
             shard.enqueue_requests(task_requests(30, tenant=tenant))
 
-        order_of = [claim.spec.tenant for _ in range(9) for claim in shard.claim(3).claims]
+        order = [claim.spec.tenant for _ in range(9) for claim in shard.claim(3).claims]
 
-        assert order_of == by_definition(27)
+        assert order == expected_order(27)
         assert {one.name: one.started for one in client.tenants.list()} == {
-            tenant: order_of.count(tenant) for tenant in WEIGHTS
+            tenant: order.count(tenant) for tenant in WEIGHTS
         }
 
 
 def test_shards_keep_shares_of_their_own(cluster_url: str, namespace: str) -> None:
-    """A weight counts on all of them; what is seen is their sum."""
+    """A weight applies to every shard, and the client shows the sum of their counters."""
     with connect(cluster_url, namespace=namespace) as client:
         client.tenants.set_weight("a", 3)
         shards = range(client.engine.shards)

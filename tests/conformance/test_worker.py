@@ -12,10 +12,10 @@ from tests.waiting import wait_until
 TASKS = 1000
 
 
-def test_a_worker_does_it_all_though_a_child_is_killed(
+def test_a_worker_finishes_all_tasks_though_a_child_is_killed(
     real_engine_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """Bulk, claims, commits and a child's death, over the real connections of each engine."""
+    """Claims, outcomes and crash recovery use the real connections of each engine."""
     with (
         connect(real_engine_url, namespace=namespace) as client,
         WorkerProcess(tmp_path, real_engine_url, namespace, processes=2, concurrency=20) as worker,

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.engine.embedded_kit import processes_of
+from tests.engine.embedded_helpers import processes_of
 from tests.waiting import wait_until
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Iterator[Path]:
+def data_dir(tmp_path: Path) -> Iterator[Path]:
     """A directory for a server. Whatever still runs for it at the end of the test is ended."""
-    path = tmp_path / "home"
+    path = tmp_path / "data"
     yield path
     for pid in processes_of(path):
         with contextlib.suppress(ProcessLookupError):  # it was about to end anyway

@@ -1,4 +1,4 @@
-"""Servers that answer and take no writes: too few replicas, or a file they cannot write."""
+"""Servers that refuse calls: too few replicas, a failed save, or too many clients."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.work.shard_client import ShardClient, task_request
 
 pytestmark = pytest.mark.live
 
-Make = Callable[..., Server]
+MakeServer = Callable[..., Server]
 
 
 @pytest.fixture
-def make(each_binary: Path) -> Iterator[Make]:
-    """A server of 6.2, and of what is on PATH: they say no in different words inside a script."""
+def make_server(each_binary: Path) -> Iterator[MakeServer]:
+    """Makes servers of 6.2 and from PATH: their error texts inside a script differ."""
     with ExitStack() as stack:
 
         def made(**settings: str) -> Server:
@@ -37,10 +37,12 @@ def make(each_binary: Path) -> Iterator[Make]:
         yield made
 
 
-def test_a_primary_that_nobody_copies_may_refuse_writes(make: Make, namespace: str) -> None:
-    """min-replicas-to-write: the call is repeated for a while, then it is said in its words."""
-    server = make().start()
-    with open_engine(server.url, namespace=namespace, patience_s=0.3) as engine:
+def test_a_primary_without_replicas_may_refuse_writes(
+    make_server: MakeServer, namespace: str
+) -> None:
+    """With min-replicas-to-write the call is retried, then the server's error is quoted."""
+    server = make_server().start()
+    with open_engine(server.url, namespace=namespace, redis_timeout_s=0.3) as engine:
         shard = ShardClient(engine)
         shard.enqueue()
         held = shard.claim_only()
@@ -57,34 +59,34 @@ def test_a_primary_that_nobody_copies_may_refuse_writes(make: Make, namespace: s
         shard.audit()
 
 
-def test_a_server_that_cannot_save_refuses_writes(make: Make, namespace: str) -> None:
+def test_a_server_that_cannot_save_refuses_writes(make_server: MakeServer, namespace: str) -> None:
     """MISCONF: a full disk, say. When it can save again, it goes on."""
-    server = make(save="3600 1", dbfilename="taken")
+    server = make_server(save="3600 1", dbfilename="taken")
     server.start()
     in_the_way = server.folder / "taken"
     in_the_way.mkdir()
-    with open_engine(server.url, namespace=namespace, patience_s=0.3) as engine:
+    with open_engine(server.url, namespace=namespace, redis_timeout_s=0.3) as engine:
         shard = ShardClient(engine)
         shard.enqueue()
         held = shard.claim_only()
         server.ask("BGSAVE")
-        wait_until(lambda: _saved(server) == b"err", what="the failure to save")
+        wait_until(lambda: _save_status(server) == b"err", what="the failure to save")
         with pytest.raises(ReadOnly, match="MISCONF"):
             shard.finish_one(held)
         in_the_way.rmdir()
         server.ask("BGSAVE")
-        wait_until(lambda: _saved(server) == b"ok", what="a save")
+        wait_until(lambda: _save_status(server) == b"ok", what="a save")
 
         assert shard.finish_one(held) == "ok"
 
 
-def _saved(server: Server) -> bytes:
+def _save_status(server: Server) -> bytes:
     info: bytes = server.ask("INFO", "persistence")
     return info.partition(b"rdb_last_bgsave_status:")[2].partition(b"\r\n")[0]
 
 
-class Full(socketserver.BaseRequestHandler):
-    """Answers as a server at `maxclients`: an error that nobody asked for, and the end."""
+class MaxClientsHandler(socketserver.BaseRequestHandler):
+    """Behaves like a server at `maxclients`: sends an error and closes the connection."""
 
     def handle(self) -> None:
         self.request.sendall(b"-ERR max number of clients reached\r\n")
@@ -97,7 +99,7 @@ class Full(socketserver.BaseRequestHandler):
 @pytest.fixture
 def full_server() -> Iterator[str]:
     """The address of a server that takes no more clients."""
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Full) as server:
+    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), MaxClientsHandler) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield f"redis://127.0.0.1:{server.server_address[1]}/0"
@@ -108,15 +110,15 @@ def full_server() -> Iterator[str]:
 def test_a_full_server_is_quoted(full_server: str) -> None:
     """Also where it closed the connection before our handshake: 'broken pipe' helps nobody."""
     with pytest.raises(RedisUnreachable, match="max number of clients"):
-        open_engine(full_server, patience_s=0.1)
+        open_engine(full_server, redis_timeout_s=0.1)
 
 
 async def _connect(url: str) -> None:
-    async with await open_async_engine(url, patience_s=0.1):
+    async with await open_async_engine(url, redis_timeout_s=0.1):
         pass
 
 
-def test_a_full_server_is_quoted_to_event_loops(full_server: str) -> None:
+def test_the_async_engine_quotes_a_full_server(full_server: str) -> None:
     """The async engine reads the same error."""
     with pytest.raises(RedisUnreachable, match="max number of clients"):
         asyncio.run(_connect(full_server))

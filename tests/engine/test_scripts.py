@@ -17,23 +17,22 @@ from coordq.errors import InvalidArguments, ScriptError, ScriptMissing
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A place for Lua of our own."""
+    """An empty folder from which the loader reads Lua."""
     monkeypatch.setattr(scripts, "lua_root", lambda: tmp_path)
     load.cache_clear()
-    yield_to = tmp_path
-    (tmp_path / "room").mkdir()
+    (tmp_path / "group").mkdir()
     (tmp_path / "lib").mkdir()
-    return yield_to
+    return tmp_path
 
 
 @pytest.fixture(autouse=True)
-def _fresh() -> None:
-    """Nothing is remembered from another folder."""
+def _clear_cache() -> None:
+    """Clears scripts that were cached from another folder."""
     load.cache_clear()
 
 
 HEADER = """--[[
-room/verb: does something.
+group/script: does something.
 
 KEYS[1]  root   prefix
 ARGV[1]  first  the first
@@ -45,10 +44,10 @@ Returns  nothing
 
 
 def test_a_script_is_read_with_its_header(folder: Path) -> None:
-    """The header does not travel; its arguments are known."""
-    (folder / "room/verb.lua").write_text(HEADER + "return ARGV[1] .. ARGV[2]\n")
+    """The header declares the arguments and is not sent to Redis."""
+    (folder / "group/script.lua").write_text(HEADER + "return ARGV[1] .. ARGV[2]\n")
 
-    script = load("room/verb")
+    script = load("group/script")
 
     assert script.source == "return ARGV[1] .. ARGV[2]\n"
     assert script.sha == hashlib.sha1(script.source.encode()).hexdigest()  # noqa: S324
@@ -57,9 +56,9 @@ def test_a_script_is_read_with_its_header(folder: Path) -> None:
 
 
 def test_a_wrong_number_of_arguments_is_refused_by_name(folder: Path) -> None:
-    """Whoever calls it wrongly reads what is missing."""
-    (folder / "room/verb.lua").write_text(HEADER + "return 1\n")
-    script = load("room/verb")
+    """The message names the missing argument."""
+    (folder / "group/script.lua").write_text(HEADER + "return 1\n")
+    script = load("group/script")
 
     script.check(2)
     with pytest.raises(ScriptError, match=r"without: ARGV\[2\] second the second"):
@@ -68,11 +67,11 @@ def test_a_wrong_number_of_arguments_is_refused_by_name(folder: Path) -> None:
         script.check(3)
 
 
-def test_an_open_end_takes_any_number(folder: Path) -> None:
-    """Members, ids, groups."""
+def test_an_open_ended_script_takes_any_number_of_arguments(folder: Path) -> None:
+    """Some scripts take lists of members, ids or groups."""
     text = HEADER.replace("ARGV[2]  second", "ARGV[2...]     ")
-    (folder / "room/verb.lua").write_text(text + "return 1\n")
-    script = load("room/verb")
+    (folder / "group/script.lua").write_text(text + "return 1\n")
+    script = load("group/script")
 
     assert (len(script.args), script.open_ended) == (1, True)
     script.check(1)
@@ -80,15 +79,15 @@ def test_an_open_end_takes_any_number(folder: Path) -> None:
 
 
 def test_includes_are_joined_once_and_in_order(folder: Path) -> None:
-    """Two pieces that need a third share it."""
+    """Two libraries that include a third share it."""
     (folder / "lib/c.lua").write_text("--[[\nlib/c: c.\n]]\nlocal c = 1\n")
     (folder / "lib/a.lua").write_text("--[[\nlib/a: a.\n]]\n--- @include lib/c\nlocal a = c\n")
     (folder / "lib/b.lua").write_text("--[[\nlib/b: b.\n]]\n--- @include lib/c\nlocal b = c\n")
-    (folder / "room/verb.lua").write_text(
+    (folder / "group/script.lua").write_text(
         HEADER + "--- @include lib/a\n--- @include lib/b\nreturn a + b\n"
     )
 
-    source = load("room/verb").source
+    source = load("group/script").source
 
     assert [line for line in source.split("\n") if line] == [
         "local c = 1",
@@ -98,16 +97,16 @@ def test_includes_are_joined_once_and_in_order(folder: Path) -> None:
     ]
 
 
-def test_pieces_that_include_each_other_come_to_an_end(folder: Path) -> None:
-    """A circle is cut, not followed."""
+def test_circular_includes_are_joined_once(folder: Path) -> None:
+    """The loader must not recurse for ever."""
     (folder / "lib/a.lua").write_text("--[[\na\n]]\n--- @include lib/b\nlocal a = 1\n")
     (folder / "lib/b.lua").write_text("--[[\nb\n]]\n--- @include lib/a\nlocal b = 1\n")
-    (folder / "room/verb.lua").write_text(HEADER + "--- @include lib/a\nreturn 1\n")
+    (folder / "group/script.lua").write_text(HEADER + "--- @include lib/a\nreturn 1\n")
 
-    assert load("room/verb").source.count("local a = 1") == 1
+    assert load("group/script").source.count("local a = 1") == 1
 
 
-@pytest.mark.parametrize("name", ["room/nothing", "nothing/verb", "room/../../secret"])
+@pytest.mark.parametrize("name", ["group/nothing", "nothing/script", "group/../../secret"])
 def test_a_missing_script_says_so(folder: Path, name: str) -> None:
     """The installation is broken; the message says what to do."""
     assert folder.is_dir()
@@ -115,24 +114,24 @@ def test_a_missing_script_says_so(folder: Path, name: str) -> None:
         load(name)
 
 
-def test_a_missing_piece_says_so(folder: Path) -> None:
-    """By its own name."""
-    (folder / "room/verb.lua").write_text(HEADER + "--- @include lib/nothing\n")
+def test_a_missing_library_is_named(folder: Path) -> None:
+    """The script that includes it is not the file to look for."""
+    (folder / "group/script.lua").write_text(HEADER + "--- @include lib/nothing\n")
 
     with pytest.raises(ScriptMissing, match=r"lua/lib/nothing\.lua"):
-        load("room/verb")
+        load("group/script")
 
 
 def test_a_script_without_a_header_is_refused(folder: Path) -> None:
     """It could not be checked."""
-    (folder / "room/verb.lua").write_text("return 1\n")
+    (folder / "group/script.lua").write_text("return 1\n")
 
     with pytest.raises(ScriptMissing, match="header"):
-        load("room/verb")
+        load("group/script")
 
 
-def test_all_scripts_are_found_and_the_pieces_are_none() -> None:
-    """What `coordq doctor` checks."""
+def test_names_lists_scripts_and_no_libraries() -> None:
+    """`coordq doctor` checks this list."""
     names = scripts.names()
 
     assert {"engine/hello", "work/claim", "work/finish"} <= set(names)
@@ -143,11 +142,11 @@ def test_all_scripts_are_found_and_the_pieces_are_none() -> None:
 def test_a_call_is_packed_as_evalsha_and_whole_as_eval() -> None:
     """The first carries 40 bytes for the script, the second all of it."""
     call: Call[None] = Call("work/unregister_worker", 3, ("w1",), lambda _: None)
-    packer = CommandEncoder("ns")
+    encoder = CommandEncoder("ns")
 
-    assert packer.pack(call).startswith(b"*5\r\n$7\r\nEVALSHA\r\n$40\r\n")
-    assert b"cq:{ns.3}:" in packer.pack(call)
-    assert packer.pack_whole(call).startswith(b"*5\r\n$4\r\nEVAL\r\n")
+    assert encoder.pack(call).startswith(b"*5\r\n$7\r\nEVALSHA\r\n$40\r\n")
+    assert b"cq:{ns.3}:" in encoder.pack(call)
+    assert encoder.pack_eval(call).startswith(b"*5\r\n$4\r\nEVAL\r\n")
 
 
 def test_half_a_surrogate_pair_is_refused_when_packed() -> None:
@@ -157,7 +156,7 @@ def test_half_a_surrogate_pair_is_refused_when_packed() -> None:
     with pytest.raises(InvalidArguments):
         CommandEncoder("ns").pack(call)
     with pytest.raises(InvalidArguments):
-        CommandEncoder("ns").pack_whole(call)
+        CommandEncoder("ns").pack_eval(call)
 
 
 def test_the_scripts_may_come_from_another_folder(
@@ -176,7 +175,7 @@ def test_the_scripts_may_come_from_another_folder(
 def test_a_folder_without_scripts_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the name of the setting, before anything is sent."""
+    """The message names the setting."""
     monkeypatch.setenv("COORDQ_LUA_DIR", str(tmp_path))
     monkeypatch.setattr(scripts, "lua_root", scripts.lua_root.__wrapped__)
 

@@ -137,8 +137,8 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     ),
     "a size in words": (["queue", "set", "mail", "--max-bytes", "big"], 2, "usage", "64MB"),
     "pause of a bad name": (["queue", "pause", "a b"], 2, "invalid-name", "queue name"),
-    "revive without a choice": (["dead-letter", "requeue"], 2, "usage", "Select dead letters"),
-    "revive of ids and all": (
+    "requeue without a choice": (["dead-letter", "requeue"], 2, "usage", "Select dead letters"),
+    "requeue of ids and all": (
         ["dead-letter", "requeue", NOBODY, "--all"],
         2,
         "usage",

@@ -238,7 +238,7 @@ def register_agents(client: Client) -> None:
     """Register two agents with interests, and three mailboxes."""
     client.agents.register("ann", interests="Refunds and invoices. Wrong charges on a card")
     client.agents.register("bob", interests="late delivery of parcels")
-    for name in ("ann", "bob", "desk"):
+    for name in ("ann", "bob", "support"):
         client.bus.add_group(ConsumerGroup(f"@{name}"))
 
 
@@ -266,18 +266,18 @@ def test_publish_by_text_without_a_match(shell: Shell, client: Client) -> None:
     register_agents(client)
 
     failed = shell("bus", "publish", "--route", "sing a song")
-    done = shell("bus", "publish", "--route", "sing a song", "--fallback", "desk")
+    done = shell("bus", "publish", "--route", "sing a song", "--fallback", "support")
 
     assert failed.exit_code == 3
     assert "No agent is similar enough" in failed.stderr
-    assert done.stdout.strip().endswith("  desk")
+    assert done.stdout.strip().endswith("  support")
 
 
 @pytest.mark.parametrize(
     ("words", "told"),
     [
         (["news", "--top", "2"], "--top needs --route"),
-        (["news", "--fallback", "desk"], "--fallback needs --route"),
+        (["news", "--fallback", "support"], "--fallback needs --route"),
         (["--route", "a text", "--file", "-"], "cannot be combined with --route"),
         (["--route", "a text", "--top", "99"], "from 1 to 16"),
         (["--route", "a text", "--threshold", "7"], "from -1 to 1"),

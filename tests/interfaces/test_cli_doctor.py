@@ -11,7 +11,7 @@ import pytest
 from coordq.client.client import Client
 from coordq.interfaces.doctor import server_checks
 from tests.interfaces.conftest import Shell
-from tests.replicas import Guarded
+from tests.replicas import SentinelGroup
 from tests.servers import Server
 
 
@@ -74,13 +74,13 @@ def test_eviction_is_a_finding(new_server: Callable[..., Server], namespace: str
     assert "config set maxmemory-policy noeviction" in result.stdout
 
 
-def test_replica_is_a_finding(guarded: Guarded, namespace: str) -> None:
+def test_replica_is_a_finding(sentinel_group: SentinelGroup, namespace: str) -> None:
     """Somebody may have given the wrong address."""
-    shell = Shell(guarded.replica.url, namespace)
+    shell = Shell(sentinel_group.replica.url, namespace)
     result = shell("doctor", "--redis-timeout", "0")
 
     assert result.exit_code == 1
-    assert checks(Shell(guarded.url, namespace))["replicas"]["replicas"] == 1
+    assert checks(Shell(sentinel_group.url, namespace))["replicas"]["replicas"] == 1
 
 
 def test_ready_tasks_without_workers_are_a_warning(shell: Shell, client: Client) -> None:

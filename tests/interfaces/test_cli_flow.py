@@ -1,4 +1,4 @@
-"""Flows from the command line: files, pictures, answers, and what a person is told."""
+"""Tests of `coordq flow`, `approve`, `reject` and `signal`."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ tasks:
     fallback: [{task: guess}]
   ship: {approval: "Ship it?", after: parse}
 """
-NOBODY = "0" * 22
+UNKNOWN_ID = "0" * 22
 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """A flow as somebody writes it."""
+    """A flow file with a variable, a fallback and an approval."""
     path = tmp_path / "audit.yaml"
     path.write_text(YAML)
     return path
 
 
 def run(shell: Shell, file: Path) -> str:
-    """The id of a flow that was started."""
+    """Start the flow of a file, and return its id."""
     return shell.line("flow", "run", str(file), "--set", "url=x")
 
 
-def node(client: Client, flow_id: str, key: str) -> str:
-    """The id of a task of a flow."""
+def step_id(client: Client, flow_id: str, key: str) -> str:
+    """The task id of a step."""
     return client.flows.get(flow_id).step(key).id
 
 
@@ -65,8 +65,8 @@ def test_check_needs_no_redis(file: Path) -> None:
         ("[1", "audit.yaml"),
     ],
 )
-def test_a_file_that_cannot_be_is_refused(shell: Shell, file: Path, text: str, words: str) -> None:
-    """With the place and, where there is one, the nearest right word; nothing is sent."""
+def test_an_invalid_file_is_refused(shell: Shell, file: Path, text: str, words: str) -> None:
+    """The error names the location and suggests a correction if it can. Nothing is submitted."""
     file.write_text(text)
 
     refused = shell("flow", "run", str(file))
@@ -82,26 +82,26 @@ def test_a_missing_file_and_a_missing_setting_are_named(shell: Shell, file: Path
     assert "--set url=" in shell("flow", "run", str(file)).stderr
 
 
-def test_show_tells_how_a_flow_stands(shell: Shell, client: Client, file: Path) -> None:
-    """Its account, its tasks as a tree, what failed, and what somebody has to answer."""
+def test_show_a_flow(shell: Shell, client: Client, file: Path) -> None:
+    """An operator needs the counts, the tree of steps, failures and pending approvals."""
     flow_id = run(shell, file)
-    end(client, node(client, flow_id, "fetch"), "succeeded", "page")
-    end(client, node(client, flow_id, "parse"), "failed", "no HTML")
-    end(client, node(client, flow_id, "parse.fallback"), "succeeded", 1)
+    end(client, step_id(client, flow_id, "fetch"), "succeeded", "page")
+    end(client, step_id(client, flow_id, "parse"), "failed", "no HTML")
+    end(client, step_id(client, flow_id, "parse.fallback"), "succeeded", 1)
 
     shown = shell("flow", "show", flow_id).stdout
 
     assert "3 of 4 have ended: 2 succeeded, 1 failed (1 handled)" in shown
     assert "✓ fetch" in shown
     assert "✗ parse" in shown
-    assert f"coordq approve {node(client, flow_id, 'ship')}" in shown
+    assert f"coordq approve {step_id(client, flow_id, 'ship')}" in shown
     assert "team=core" in shown
     listed = shell("flow", "show", flow_id, "--steps").stdout
     assert listed.splitlines()[-1].startswith("ship\tsuspended\t")
 
 
-def test_everything_is_json_for_programs(shell: Shell, client: Client, file: Path) -> None:
-    """One document each, with ids, states and edges."""
+def test_flow_commands_print_json(shell: Shell, client: Client, file: Path) -> None:
+    """Scripts get one document from each command, with ids, states and edges."""
     flow_id = shell.json("flow", "run", str(file), "--set", "url=x")["id"]
 
     shown = shell.json("flow", "show", flow_id)
@@ -109,7 +109,7 @@ def test_everything_is_json_for_programs(shell: Shell, client: Client, file: Pat
     drawn = shell.json("flow", "graph", flow_id, "--format", "mermaid")
 
     assert [one["state"] for one in shown["steps"]] == ["ready", *["waiting"] * 3]
-    assert shown["edges"][0]["parent"] == node(client, flow_id, "fetch")
+    assert shown["edges"][0]["parent"] == step_id(client, flow_id, "fetch")
     assert (listed["id"], listed["total"], listed["about"]["labels"]) == (
         flow_id,
         4,
@@ -121,13 +121,13 @@ def test_everything_is_json_for_programs(shell: Shell, client: Client, file: Pat
 
 
 def test_approve_reject_and_signal(shell: Shell, client: Client) -> None:
-    """In the name of whoever is at the prompt; a second answer is refused."""
+    """Each resumes a waiting step. A second answer to an approval is refused."""
     flow = Flow("ask")
     for key in ("one", "two"):
         flow.approval(key)
     flow.signal("go")
     flow_id = client.flows.run(flow).id
-    one, two = (node(client, flow_id, key) for key in ("one", "two"))
+    one, two = (step_id(client, flow_id, key) for key in ("one", "two"))
 
     assert shell.line("approve", one, "--value", '{"n": 1}', "--note", "ok") == f"{one} is approved"
     assert shell.json("reject", two, "--by", "bob") == {
@@ -138,14 +138,14 @@ def test_approve_reject_and_signal(shell: Shell, client: Client) -> None:
     assert shell.json("signal", "go", "7") == {"name": "go", "resumed": 1}
 
     assert client.tasks.get(one).result == {"n": 1}
-    assert client.tasks.get(node(client, flow_id, "go")).result == 7
+    assert client.tasks.get(step_id(client, flow_id, "go")).result == 7
     assert shell("approve", one).exit_code == 5
-    assert shell("approve", NOBODY).exit_code == 3
+    assert shell("approve", UNKNOWN_ID).exit_code == 3
     assert shell.line("signal", "go") == "0 tasks resumed"
 
 
-def test_steps_of_a_flow_are_answered_by_their_keys(shell: Shell, client: Client) -> None:
-    """Nobody has to look for the id of a task; what is wrong with a key is said."""
+def test_approve_and_reject_by_step_key(shell: Shell, client: Client) -> None:
+    """The user need not look up a task id, and a wrong key gives a helpful error."""
     flow = Flow("ask")
     for key in ("ship", "bill", "later"):
         flow.approval(key)
@@ -168,31 +168,31 @@ def test_steps_of_a_flow_are_answered_by_their_keys(shell: Shell, client: Client
     assert "did you mean 'later'?" in typo.stderr
     assert "say which of its tasks" in bare.stderr
     assert "there wait: later." in bare.stderr
-    assert shell("approve", NOBODY, "ship").exit_code == 3
+    assert shell("approve", UNKNOWN_ID, "ship").exit_code == 3
 
 
-def test_retry_runs_again_what_failed(shell: Shell, client: Client, file: Path) -> None:
-    """And says what is left to do."""
+def test_retry_a_failed_flow(shell: Shell, client: Client, file: Path) -> None:
+    """The output shows how many steps are left. A running flow cannot be retried."""
     flow_id = run(shell, file)
-    end(client, node(client, flow_id, "fetch"), "failed", "no such host")
+    end(client, step_id(client, flow_id, "fetch"), "failed", "no such host")
     assert client.flows.get(flow_id).state == "failed"
 
-    told = shell.line("flow", "retry", flow_id)
+    line = shell.line("flow", "retry", flow_id)
 
-    assert told == f"flow {flow_id} is running; 0 of 4 have ended"
+    assert line == f"flow {flow_id} is running; 0 of 4 have ended"
     assert shell("flow", "retry", flow_id).exit_code == 5
 
 
-def test_a_flow_is_waited_for(shell: Shell, file: Path) -> None:
-    """A wait that runs out is exit code 1; the flow goes on."""
+def test_wait_timeout_does_not_stop_the_flow(shell: Shell, file: Path) -> None:
+    """The exit code is 1, and the message says that the flow continues."""
     waited = shell("flow", "run", str(file), "--set", "url=x", "--wait-timeout", "0.01")
 
     assert waited.exit_code == 1
     assert "did not end within 0.01 s; it goes on" in waited.stderr
 
 
-def test_a_picture_goes_into_a_file(shell: Shell, file: Path, tmp_path: Path) -> None:
-    """SVG for a page, Mermaid for a README, from a file or from a flow that runs."""
+def test_graph_of_a_flow_or_a_file(shell: Shell, file: Path, tmp_path: Path) -> None:
+    """A graph can be drawn before or after the flow starts, to a file or to stdout."""
     target = tmp_path / "audit.svg"
     flow_id = run(shell, file)
 
@@ -202,8 +202,8 @@ def test_a_picture_goes_into_a_file(shell: Shell, file: Path, tmp_path: Path) ->
     assert tree.splitlines()[0].strip() == "fetch"
 
 
-def test_after_says_what_a_task_waits_for(shell: Shell, client: Client) -> None:
-    """`why` names it, with its state; `show` has it too, for people and for programs."""
+def test_why_and_show_name_a_dependency(shell: Shell, client: Client) -> None:
+    """A task that was enqueued with --after would otherwise look stuck."""
     first = shell.line("enqueue", "crawl")
     second = shell.line("enqueue", "crawl", "--after", first)
 
@@ -216,8 +216,8 @@ def test_after_says_what_a_task_waits_for(shell: Shell, client: Client) -> None:
     assert client.tasks.get(second).state == "ready"
 
 
-def test_what_a_stranger_wrote_steers_no_terminal(shell: Shell, client: Client) -> None:
-    """A description is anybody's text."""
+def test_a_description_cannot_control_the_terminal(shell: Shell, client: Client) -> None:
+    """A description is untrusted text."""
     flow = Flow("loud", description="\x1b[2J gone\nand on")
     flow.task("crawl", key="a")
     flow_id = client.flows.run(flow).id

@@ -1,4 +1,4 @@
-"""What the command line says about itself, and how fast it may say it."""
+"""Tests of help, option names, environment variables, completion and the version."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from coordq.interfaces.cli.root import cli
 from coordq.interfaces.cli.workers.fleet import fleet_command
 from tests.interfaces.conftest import Shell
 
-VERBS = {
+COMMAND_FLAGS = {
     "enqueue": "--queue --priority --delay --at --unique --unique-for --on-duplicate "
     "--max-attempts --backoff --timeout --expires --total-timeout --result-ttl --role --capability "
     "--on-full --on-full-timeout --id --header --args --wait --wait-timeout --file --skip-invalid",
@@ -93,13 +93,13 @@ def flags(command: click.Command) -> set[str]:
     return {flag for one in options for flag in one.opts + one.secondary_opts if flag[:2] == "--"}
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_every_documented_verb_has_its_flags(shell: Shell, verb: str) -> None:
-    """Scripts are written against these names: none may go, and none may be misspelt."""
-    command = dict(commands(cli))[verb]
+@pytest.mark.parametrize("name", COMMAND_FLAGS)
+def test_every_documented_command_has_its_flags(shell: Shell, name: str) -> None:
+    """Scripts depend on these names, so none may be removed or misspelt."""
+    command = dict(commands(cli))[name]
 
-    assert set(VERBS[verb].split()) | COMMON <= flags(command)
-    assert shell(*verb.split(), "-h").exit_code == 0
+    assert set(COMMAND_FLAGS[name].split()) | COMMON <= flags(command)
+    assert shell(*name.split(), "-h").exit_code == 0
 
 
 @pytest.mark.parametrize("group", [cli, fleet_command])
@@ -133,7 +133,7 @@ def test_every_flag_is_set_by_a_variable_of_its_name(shell: Shell) -> None:
 
 
 def test_a_variable_is_named_after_its_flag() -> None:
-    """COORDQ_WORKER_HEARTBEAT_INTERVAL, not ..._S: what --help promises must hold for all."""
+    """--help promises this for all options: COORDQ_WORKER_HEARTBEAT_INTERVAL, not ..._S."""
     for path, command in commands(cli):
         for option in (param for param in command.params if isinstance(param, click.Option)):
             if option.allow_from_autoenv and option.name != "version":
@@ -143,7 +143,7 @@ def test_a_variable_is_named_after_its_flag() -> None:
 
 @pytest.mark.parametrize("words", [[], ["-h"], ["--help"]])
 def test_help_needs_no_redis(words: list[str]) -> None:
-    """Who asks for help may have nothing running yet."""
+    """A new user may have no server yet."""
     result = Shell("redis://127.0.0.1:1", "x")(*words)
 
     assert "enqueue" in result.output
@@ -151,7 +151,7 @@ def test_help_needs_no_redis(words: list[str]) -> None:
 
 
 def test_help_loads_nothing_heavy() -> None:
-    """300 ms is the budget of --help; rich, pydantic and redis would eat it alone."""
+    """--help has a budget of 300 ms, which importing rich, pydantic and redis would use up."""
     code = (
         "import sys\nfrom coordq.interfaces.cli.root import cli\n"
         "cli.main(['--help'], standalone_mode=False)\n"
@@ -164,22 +164,22 @@ def test_help_loads_nothing_heavy() -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_an_unknown_command_names_the_nearest(shell: Shell) -> None:
-    """A typo is answered with the word that was meant."""
+def test_an_unknown_command_gets_a_suggestion(shell: Shell) -> None:
+    """It is usually a typo."""
     result = shell("enqeue", "echo")
 
     assert result.exit_code == 2
     assert "did you mean 'enqueue'?" in result.stderr
 
 
-def test_an_unknown_verb_of_a_group_names_the_nearest(shell: Shell) -> None:
-    """Also one level down."""
+def test_an_unknown_subcommand_gets_a_suggestion(shell: Shell) -> None:
+    """Groups handle typos as the root command does."""
     assert "did you mean 'purge'?" in shell("queue", "prge", "mail").stderr
 
 
 @pytest.mark.parametrize("name", ["bash", "zsh", "fish"])
 def test_completion_prints_a_script(shell: Shell, name: str) -> None:
-    """What a shell sources must name the command and call it back."""
+    """The script must call coordq with the completion variable."""
     result = shell("completion", name)
 
     assert result.exit_code == 0
@@ -187,7 +187,7 @@ def test_completion_prints_a_script(shell: Shell, name: str) -> None:
 
 
 def test_completion_completes() -> None:
-    """The script is of use only if the answers come: they must survive our own main()."""
+    """Completion requests must pass through coordq's own main()."""
     environment = {
         "_COORDQ_COMPLETE": "bash_complete",
         "COMP_WORDS": "coordq enq",
@@ -204,7 +204,7 @@ def test_completion_completes() -> None:
     assert done.stdout.strip() == "plain,enqueue"
 
 
-def test_version_is_said_in_both_ways(shell: Shell) -> None:
+def test_version_option_and_command(shell: Shell) -> None:
     """Bug reports start with it."""
     assert coordq.__version__ in shell("--version").stdout
     assert shell.json("version")["coordq"] == coordq.__version__

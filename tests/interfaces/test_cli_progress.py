@@ -10,10 +10,10 @@ from coordq import Flow
 from coordq.client.client import Client
 from coordq.engine import keys
 from coordq.ids import shard_of
-from coordq.progress import say
+from coordq.progress import make_progress
 from coordq.work.claim import Claim
 from coordq.work.task_output import append_output
-from tests.client.hands import bury, succeed, take_one
+from tests.client.manual_worker import claim_task, fail, succeed
 from tests.interfaces.conftest import Shell
 
 
@@ -30,15 +30,15 @@ def make_flow() -> Flow:
 
 def report_progress(client: Client, held: Claim, done: float, total: float) -> None:
     """Report the progress of a running task."""
-    said = say(done, total, "parsing", unit="files").to_json()
+    said = make_progress(done, total, "parsing", unit="files").to_json()
     assert client.engine.run(append_output(held.key, progress=said))
 
 
 def test_progress_of_a_flow(shell: Shell, client: Client) -> None:
     """It shows counts, running steps and milestones."""
     flow = client.flows.run(make_flow())
-    succeed(client, take_one(client, "read"), 1)
-    report_progress(client, take_one(client, "read"), 3, 4)
+    succeed(client, claim_task(client, "read"), 1)
+    report_progress(client, claim_task(client, "read"), 3, 4)
 
     lines = shell("progress", flow.id).stdout.splitlines()
 
@@ -51,9 +51,9 @@ def test_progress_of_a_flow(shell: Shell, client: Client) -> None:
 def test_progress_without_ids(shell: Shell, client: Client) -> None:
     """It shows running flows, and tasks that belong to no flow."""
     flow = client.flows.run(make_flow())
-    take_one(client, "read")
+    claim_task(client, "read")
     alone = client.tasks.enqueue("job", {})
-    report_progress(client, take_one(client), 1, 2)
+    report_progress(client, claim_task(client), 1, 2)
 
     seen = shell.json("progress")
 
@@ -68,9 +68,9 @@ def test_time_left_is_estimated_from_earlier_tasks(client: Client) -> None:
     flow = client.flows.run(make_flow())
     root = keys.root(client.namespace, shard_of(flow.id))
     client.engine.execute(
-        shard_of(flow.id), "HSET", keys.pace(root), "read:n", 2, "read:ms", 120_000
+        shard_of(flow.id), "HSET", keys.task_durations(root), "read:n", 2, "read:ms", 120_000
     )
-    take_one(client, "read")
+    claim_task(client, "read")
 
     seen = client.flows.progress(flow.id)
 
@@ -84,7 +84,7 @@ def test_time_left_is_estimated_from_earlier_tasks(client: Client) -> None:
 def test_milestone_with_a_failed_step(shell: Shell, client: Client) -> None:
     """The output names the step."""
     flow = client.flows.run(make_flow())
-    bury(client, take_one(client, "read"), "unreadable")
+    fail(client, claim_task(client, "read"), "unreadable")
 
     told = shell("progress", flow.id).stdout
 
@@ -96,7 +96,7 @@ def test_progress_of_an_ended_flow(shell: Shell, client: Client) -> None:
     flow = Flow("short")
     flow.task("job", {}, key="only")
     handle = client.flows.run(flow)
-    succeed(client, take_one(client), 1)
+    succeed(client, claim_task(client), 1)
 
     assert "1 of 1 have ended: 1 succeeded, succeeded after " in shell("progress", handle.id).stdout
 
@@ -117,7 +117,7 @@ def test_unknown_id(shell: Shell) -> None:
 def test_unrecognized_progress_is_ignored(client: Client, text: bytes) -> None:
     """The flow is still shown."""
     flow = client.flows.run(make_flow())
-    held = take_one(client, "read")
+    held = claim_task(client, "read")
     root = keys.root(client.namespace, shard_of(held.id))
     client.engine.execute(shard_of(held.id), "SET", keys.progress(root, held.id), text)
 

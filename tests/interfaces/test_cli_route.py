@@ -71,7 +71,7 @@ def test_text_without_a_match(shell: Shell, file: str) -> None:
 
     assert (done.exit_code, done.stdout) == (3, "")
     assert "Nothing matches" in done.stderr
-    assert shell.line("route", "sing", "--routes", file, "--fallback", "desk") == "desk"
+    assert shell.line("route", "sing", "--routes", file, "--fallback", "support") == "support"
 
 
 def test_explain(shell: Shell, file: str) -> None:

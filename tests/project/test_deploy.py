@@ -1,4 +1,4 @@
-"""The files in scripts/deploy say what coordq understands, and leave it the time it needs."""
+"""The files in scripts/deploy use options that exist, and leave workers time to drain."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_unit_leaves_time_to_drain(unit: Path) -> None:
 
 
 @every_unit
-def test_systemd_takes_a_unit(unit: Path, tmp_path: Path) -> None:
+def test_systemd_accepts_a_unit(unit: Path, tmp_path: Path) -> None:
     """Every key is one that it knows."""
     program = shutil.which("systemd-analyze")
     if program is None:
@@ -104,8 +104,8 @@ def variables(document: str) -> dict[str, str]:
     return {name: plain.get(name, "x") for name in re.findall(r"name: (COORDQ_\w+)", document)}
 
 
-def test_the_manifest_has_what_its_head_promises() -> None:
-    """Workers, supervisors, where to ask, and who asks."""
+def test_the_manifest_has_all_resources() -> None:
+    """Workers, supervisors, the backlog service, and the autoscaler."""
     assert list(documents()) == [
         "Deployment coordq-worker",
         "Deployment coordq-supervisor",
@@ -117,13 +117,15 @@ def test_the_manifest_has_what_its_head_promises() -> None:
     assert all(indent % 2 == 0 for indent in indents)
 
 
-@pytest.mark.parametrize("verb", ["worker", "supervisor"])
-def test_each_variable_is_a_flag(verb: str) -> None:
+@pytest.mark.parametrize("subcommand", ["worker", "supervisor"])
+def test_each_variable_is_a_flag(subcommand: str) -> None:
     """A variable with a typing error would be ignored, silently, for ever."""
-    document = documents()[f"Deployment coordq-{verb}"]
-    command = cli.get_command(click.Context(cli), verb)
+    document = documents()[f"Deployment coordq-{subcommand}"]
+    command = cli.get_command(click.Context(cli), subcommand)
     assert command is not None
-    flags = {f"COORDQ_{verb.upper()}_{(param.name or '').upper()}" for param in command.params}
+    flags = {
+        f"COORDQ_{subcommand.upper()}_{(param.name or '').upper()}" for param in command.params
+    }
 
     assert set(variables(document)) - flags == {"COORDQ_URL"}
     args = re.search(r"args: \[(.*)\]", document)
@@ -141,7 +143,7 @@ def test_kubernetes_leaves_time_to_drain() -> None:
     assert float(grace[1]) > drain_s + STOP_S
 
 
-def test_keda_asks_where_the_supervisors_answer() -> None:
+def test_keda_reads_the_backlog_endpoint() -> None:
     """The port, the path and the figure."""
     service = documents()["Service coordq-supervisor"]
     supervisor = documents()["Deployment coordq-supervisor"]

@@ -1,4 +1,4 @@
-"""The documents are true: what they show runs, what exists is in them, what is made is up to date.
+"""The documents are true: examples run, every feature is named, generated tables are current.
 
 Tables that follow from the code stand between `<!-- made from ... -->` and `<!-- end -->`. When
 the code changes, `REWRITE=1 ./scripts/test tests/project/test_docs.py` writes them anew.
@@ -45,8 +45,8 @@ README = (ROOT / "README.md").read_text()
 FIGURES = (ROOT / "FIGURES.md").read_text()
 COMMANDS = (ROOT / "coordq" / "interfaces" / "README.md").read_text()
 README_MAX = 200
-"""Lines: what somebody reads before they decide."""
-INNER = {
+"""Lines: a visitor reads no more before deciding."""
+INTERNAL = {
     "client.breakers.begin_call",
     "client.breakers.bulkhead",
     "client.breakers.end_call",
@@ -58,8 +58,8 @@ INNER = {
     "client.tasks.close",
 }
 """Methods that only coordq itself calls."""
-ERROR_HOMES = {errors.__name__, type_codec.__name__}
-"""Where errors are."""
+ERROR_MODULES = {errors.__name__, type_codec.__name__}
+"""The modules that define errors."""
 
 
 def blocks(language: str, text: str = README) -> list[str]:
@@ -68,11 +68,11 @@ def blocks(language: str, text: str = README) -> list[str]:
 
 
 def test_the_readme_is_short() -> None:
-    """What is longer has a page of its own, and a link."""
+    """A longer subject has a page of its own, and a link."""
     assert len(README.splitlines()) <= README_MAX
 
 
-# -- what is shown runs --------------------------------------------------------------------------
+# -- examples ------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -111,15 +111,15 @@ def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) 
 
 
 def test_the_other_examples_run(redis_url: str, namespace: str) -> None:
-    """Each Python block runs, with the address of a server that is there."""
+    """Each Python block runs, with the address of the test server."""
     for code in blocks("python")[1:]:
-        there = code.replace("redis://localhost:6379", f"{redis_url}?ns={namespace}")
+        there = code.replace("connect()", f"connect('{redis_url}?ns={namespace}')")
         assert there != code
         exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
 
 
 def called(code: str) -> Iterator[tuple[str, str]]:
-    """Each door and verb in `client.<door>.<verb>`."""
+    """Each API and method in `client.<api>.<method>`."""
     for node in ast.walk(ast.parse(code)):
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Attribute):
             owner = node.value
@@ -128,14 +128,14 @@ def called(code: str) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_the_pages_of_the_rooms_call_what_is_there(path: Path, redis_url: str) -> None:
-    """Their examples are parts of a program: they are Python, and each verb is on its door."""
+def test_examples_call_methods_that_exist(path: Path, redis_url: str) -> None:
+    """Fragments of programs cannot be run, but they must parse and name real methods."""
     with coordq.connect(redis_url) as client:
         missing = [
-            f"client.{door}.{verb}"
+            f"client.{api}.{method}"
             for code in blocks("python", path.read_text())
-            for door, verb in called(code)
-            if not hasattr(getattr(client, door, None), verb)
+            for api, method in called(code)
+            if not hasattr(getattr(client, api, None), method)
         ]
 
     assert missing == []
@@ -156,6 +156,46 @@ def test_each_figure_of_the_readme_is_one_of_those_that_were_measured() -> None:
         assert found <= measured, figure
 
 
+BOASTS = re.compile(
+    r"\bperfect|zero[- ]overhead|guaranteed consensus|industry[- ]leading", re.IGNORECASE
+)
+MEASUREMENT = re.compile(
+    r"\d ?(?:us|µs)\b|\d\.\d+ ms|\bp(?:50|99) is \d|\d % of (?:a|one) (?:Redis )?core"
+    r"|\d (?:m?s) of (?:CPU|one core)|\d,\d{3} ?(?:\w+ ?)?(?:a second|per second|/s\b)"
+    r"|(?:times|\dx) faster"
+)
+"""How measured speeds and costs are written. Settings, such as a lease of 10 s, do not match."""
+
+
+def figures_without_conditions(page: str) -> list[str]:
+    """Measurements in sections that name no command, or on a page that names no machine."""
+    has_machine = re.search(r"\d (?:\w+ )?cores|FIGURES\.md", page)
+    return [
+        figure
+        for section in re.split(r"^## ", page, flags=re.MULTILINE)
+        if not (has_machine and re.search(r"`scripts/\w+\.py", section))
+        for figure in MEASUREMENT.findall(" ".join(section.split()))
+    ]
+
+
+@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_a_page_claims_only_what_can_be_checked(path: Path) -> None:
+    """A reader can repeat a measurement only with its command and its conditions."""
+    page = path.read_text()
+
+    assert BOASTS.findall(" ".join(page.split())) == []
+    assert figures_without_conditions(page) == []
+
+
+@pytest.mark.parametrize("claim", ["50,000 tasks a second", "9,000/s", "0.4 ms", "3x faster"])
+def test_a_figure_without_conditions_is_found(claim: str) -> None:
+    """The check itself: it needs both the machine and a command in the same section."""
+    assert figures_without_conditions(f"{claim} on 2 cores")
+    assert figures_without_conditions(f"{claim}, by `scripts/bench.py`")
+    assert figures_without_conditions(f"{claim} on 2 cores\n## Other\n`scripts/bench.py`")
+    assert not figures_without_conditions(f"{claim} on 2 cores, by `scripts/bench.py`")
+
+
 def test_every_program_that_is_named_exists() -> None:
     """A figure without the command that prints it is a claim."""
     named = set(re.findall(r"`(?:\./|\.venv/bin/python )?(scripts/\w+(?:\.\w+)?)\b", ALL_WORDS))
@@ -164,7 +204,7 @@ def test_every_program_that_is_named_exists() -> None:
     assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
 
 
-# -- what exists is written down -----------------------------------------------------------------
+# -- completeness --------------------------------------------------------------------------------
 
 
 def commands(group: click.Group, words: str = "coordq") -> Iterator[tuple[str, click.Command]]:
@@ -184,7 +224,7 @@ def commands(group: click.Group, words: str = "coordq") -> Iterator[tuple[str, c
 
 @pytest.mark.parametrize("command", [path for path, _ in commands(cli)])
 def test_every_command_is_documented(command: str) -> None:
-    """A command that no page names is found by nobody; the README has what each begins with."""
+    """A command that no page names is found by nobody; the README has its first word."""
     assert f"`{command}`" in COMMANDS
     assert f"`{' '.join(command.split()[:2])}`" in README
 
@@ -206,23 +246,23 @@ def test_every_setting_is_documented(setting: str) -> None:
     assert f"`{setting}`" in ALL_WORDS
 
 
-def test_every_verb_is_documented(redis_url: str) -> None:
-    """Each verb of each door of a client is in the client's README, where it tells of that door."""
+def test_every_method_is_documented(redis_url: str) -> None:
+    """The client's README names each method in the section of its API."""
     text = (ROOT / "coordq" / "client" / "README.md").read_text()
     parts = re.split(r"^(?=`client\.)", text, flags=re.MULTILINE)[1:]
-    told = {part.split("`")[1]: part for part in parts}
+    documented = {part.split("`")[1]: part for part in parts}
     with coordq.connect(redis_url) as client:
-        doors = {name: type(door) for name, door in vars(client).items() if name[0] != "_"}
-    verbs = {
-        f"client.{name}.{verb}": f"`{verb}`" in told.get(f"client.{name}", "")
-        for name, door in doors.items()
-        if door.__module__.startswith("coordq.client.")
-        for verb in vars(door)
-        if verb[0] != "_"
+        apis = {name: type(api) for name, api in vars(client).items() if name[0] != "_"}
+    methods = {
+        f"client.{name}.{method}": f"`{method}`" in documented.get(f"client.{name}", "")
+        for name, api in apis.items()
+        if api.__module__.startswith("coordq.client.")
+        for method in vars(api)
+        if method[0] != "_"
     }
 
-    assert len(doors) > 10
-    assert {verb for verb, is_told in verbs.items() if not is_told} <= INNER
+    assert len(apis) > 10
+    assert {method for method, is_documented in methods.items() if not is_documented} <= INTERNAL
 
 
 def test_every_link_leads_somewhere() -> None:
@@ -252,12 +292,12 @@ def test_every_page_can_be_reached_from_the_readme() -> None:
     assert set(DOCUMENTS) - reached == set()
 
 
-def test_the_tour_leads_through_every_chapter() -> None:
+def test_the_tutorial_lists_every_chapter() -> None:
     """In the order of their numbers, of which no two are the same."""
-    folder = ROOT / "tests" / "manual"
+    folder = ROOT / "tests" / "tutorial"
     chapters = sorted(path.name for path in folder.glob("test_*.py"))
-    tour = (folder / "README.md").read_text()
-    listed = re.findall(r"^\| `(test_\w+\.py)` \|", tour, re.MULTILINE)
+    contents = (folder / "README.md").read_text()
+    listed = re.findall(r"^\| `(test_\w+\.py)` \|", contents, re.MULTILINE)
 
     assert listed == chapters
     assert len({name.split("_")[1] for name in chapters}) == len(chapters)
@@ -270,7 +310,7 @@ def test_documents_name_no_machine() -> None:
     assert found == []
 
 
-# -- what is made is up to date ------------------------------------------------------------------
+# -- generated tables ----------------------------------------------------------------------------
 
 
 def first_line(doc: str | None) -> str:
@@ -310,11 +350,11 @@ def error_table() -> str:
 
     def below(kind: type[errors.CoordqError], depth: int) -> Iterator[str]:
         for child in sorted(kind.__subclasses__(), key=lambda one: one.__name__):
-            if child.__module__ in ERROR_HOMES:
+            if child.__module__ in ERROR_MODULES:
                 indent = "&nbsp;&nbsp;" * depth
-                said = first_line(child.__doc__)
+                summary = first_line(child.__doc__)
                 name = f"{indent}`{child.__name__}`"
-                yield f"| `{child.code}` | {name} | {child.exit_code} | {said} |"
+                yield f"| `{child.code}` | {name} | {child.exit_code} | {summary} |"
                 yield from below(child, depth + 1)
 
     return "\n".join(
@@ -328,8 +368,8 @@ def script_table() -> str:
     for path in sorted((ROOT / "lua").rglob("*.lua")):
         name = path.relative_to(ROOT / "lua").with_suffix("")
         header = path.read_text().split("]]")[0]
-        said = header.split("\n\n")[0].partition(":")[2]
-        rows.append(f"| `{name}` | {' '.join(said.split())} |")
+        summary = header.split("\n\n")[0].partition(":")[2]
+        rows.append(f"| `{name}` | {' '.join(summary.split())} |")
     return "\n".join(["| script | does |", "|---|---|", *rows])
 
 
@@ -345,7 +385,7 @@ def command_table() -> str:
     return "\n".join(lines).rstrip()
 
 
-MADE: dict[str, Callable[[], str]] = {
+GENERATED: dict[str, Callable[[], str]] = {
     "coordq/work/README.md": states,
     "coordq/engine/README.md": key_table,
     "coordq/interfaces/README.md": command_table,
@@ -355,12 +395,12 @@ MADE: dict[str, Callable[[], str]] = {
 _SECTION = re.compile(r"(<!-- made from [^>]*-->\n)(.*?)(<!-- end -->)", re.DOTALL)
 
 
-@pytest.mark.parametrize("name", MADE)
-def test_what_is_made_from_code_is_up_to_date(name: str) -> None:
+@pytest.mark.parametrize("name", GENERATED)
+def test_generated_tables_are_current(name: str) -> None:
     """A table that was right once is worse than none: with REWRITE=1 it is written anew."""
     path = ROOT / name
     text = path.read_text()
-    fresh = _SECTION.sub(lambda found: f"{found[1]}\n{MADE[name]()}\n\n{found[3]}", text)
+    fresh = _SECTION.sub(lambda found: f"{found[1]}\n{GENERATED[name]()}\n\n{found[3]}", text)
     if os.environ.get("REWRITE"):
         path.write_text(fresh)
         return

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from coordq.engine import scripts
-from tests.project.luac import globals_of
+from tests.project.lua_bytecode import globals_of
 
 LUA = Path(__file__).resolve().parents[2] / "lua"
 LIBRARY = sorted((LUA / "lib").glob("*.lua"))
@@ -31,7 +31,7 @@ def test_there_is_something_to_check() -> None:
 
 
 @every_script
-def test_a_script_says_what_it_is(name: str) -> None:
+def test_a_script_has_a_header(name: str) -> None:
     """Its header: the name, a sentence, KEYS, ARGV in order, and what it returns."""
     header = scripts.load(name).header
     numbers = [int(number) for number in re.findall(r"^ARGV\[(\d+)", header, re.MULTILINE)]
@@ -80,8 +80,8 @@ def test_a_script_builds_every_key_from_its_root(name: str) -> None:
 
 
 @pytest.mark.parametrize("path", LIBRARY, ids=lambda path: path.stem)
-def test_a_shared_piece_says_what_it_is(path: Path) -> None:
-    """Pieces have a header as well: their name and a sentence."""
+def test_a_library_has_a_header(path: Path) -> None:
+    """Libraries have a header as well: their name and a sentence."""
     first, second = path.read_text().splitlines()[:2]
 
     assert first == "--[["

@@ -23,7 +23,7 @@ METAPHORS = words(
     delist deputy desk disown door ear ears enlist enroll envoy errand errands fuses gathering
     ghost glance graft guardian hands haunt heard inaugurate knot knots leash menu morgue mourn
     office parcel posting postbox pulse pump recipe roster said scribe seat shelf sketch sweeper
-    tender tether told town tray unhost watchman weave weaver wish wishes
+    tender tether told town tray unhost watchman weave weaver wish wishes patience scenes
     """
 )
 """Words that once named files and classes here. Nobody could guess what was behind them."""
@@ -38,7 +38,7 @@ def classes() -> Iterator[tuple[str, str]]:
 
 
 def test_no_class_name_stands_twice() -> None:
-    """Who searches for a class finds one."""
+    """A search for a class has one result."""
     found = defaultdict(list)
     for name, path in classes():
         found[name].append(path)
@@ -52,3 +52,21 @@ def test_no_name_is_a_metaphor() -> None:
     scripts = [(path.stem, str(path.relative_to(ROOT))) for path in (ROOT / "lua").rglob("*.lua")]
 
     assert [(name, path) for name, path in names + scripts if words(name) & METAPHORS] == []
+
+
+def test_no_function_or_argument_is_a_metaphor() -> None:
+    """The same words are refused where they would spread from: in signatures."""
+    found = [
+        (name, str(path.relative_to(ROOT)))
+        for path in FILES
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.arg)
+        if words(name := node.arg if isinstance(node, ast.arg) else node.name) & METAPHORS
+    ]
+
+    assert found == []
+
+
+def test_no_file_of_the_tests_is_a_metaphor() -> None:
+    """Tests and their helpers are found by the same words as the code."""
+    assert [path for path in (ROOT / "tests").rglob("*.py") if words(path.stem) & METAPHORS] == []

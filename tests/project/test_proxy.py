@@ -1,4 +1,4 @@
-"""The lossy wire itself: a fault injector that does nothing would prove everything."""
+"""The lossy proxy injects its faults; otherwise the tests that use it would prove nothing."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_noscript_answer_is_passed_on(
 def test_a_dropped_request_never_arrives(
     client: redis.Redis, proxy: LossyProxy, namespace: str
 ) -> None:
-    """The other half of not knowing: the same error, and no effect."""
+    """The client sees the same error as for a dropped reply, but the command had no effect."""
     proxy.drop_request(namespace.encode())
 
     with pytest.raises(redis.ConnectionError):
@@ -87,11 +87,11 @@ def test_a_dropped_request_never_arrives(
 def test_cut_breaks_a_command_that_waits(
     client: redis.Redis, proxy: LossyProxy, redis_server: Server, namespace: str
 ) -> None:
-    """A blocked reader notices at once that its connection is gone."""
+    """A blocked client notices at once that its connection is gone."""
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(client.blpop, [namespace], timeout=30)
         wait_until(
-            lambda: b"cmd=blpop" in redis_server.ask("CLIENT", "LIST"), what="the reader to block"
+            lambda: b"cmd=blpop" in redis_server.ask("CLIENT", "LIST"), what="the client to block"
         )
         proxy.cut()
 
@@ -100,7 +100,7 @@ def test_cut_breaks_a_command_that_waits(
 
 
 def test_refuse_and_accept_again(client: redis.Redis, proxy: LossyProxy) -> None:
-    """A server that is away and comes back under the same address."""
+    """Tests use it for a server that restarts at the same address."""
     proxy.refuse()
     with pytest.raises(redis.ConnectionError):
         client.ping()
@@ -110,7 +110,7 @@ def test_refuse_and_accept_again(client: redis.Redis, proxy: LossyProxy) -> None
 
 
 def test_delay_holds_replies_back(client: redis.Redis, proxy: LossyProxy) -> None:
-    """A slow wire is slow by at least what was asked."""
+    """A reply takes at least the given delay."""
     client.ping()
     proxy.delay(0.2)
     start = time.monotonic()
@@ -136,7 +136,7 @@ def test_delay_holds_replies_back(client: redis.Redis, proxy: LossyProxy) -> Non
         b">2\r\n+message\r\n#t\r\n",
     ],
 )
-def test_a_frame_ends_where_it_ends(frame: bytes) -> None:
+def test_frame_end_finds_the_end_of_a_value(frame: bytes) -> None:
     """No part of a value passes for the whole, and the next value is not swallowed."""
     assert frame_end(frame + b"+next\r\n") == len(frame)
     assert [frame_end(frame[:cut]) for cut in range(1, len(frame))] == [None] * (len(frame) - 1)

@@ -22,7 +22,7 @@ PROGRAMS = (
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_explains_itself(name: str, tmp_path: Path) -> None:
     """--help may be the only documentation that a user finds."""
-    said = subprocess.run(
+    output = subprocess.run(
         [sys.executable, SCRIPTS / f"{name}.py", "--help"],
         cwd=tmp_path,
         capture_output=True,
@@ -30,7 +30,7 @@ def test_a_program_explains_itself(name: str, tmp_path: Path) -> None:
         check=True,
     )
 
-    assert said.stdout.lower().startswith("usage:")
+    assert output.stdout.lower().startswith("usage:")
     assert list(tmp_path.iterdir()) == []
 
 

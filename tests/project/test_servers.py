@@ -15,7 +15,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from tests.clusters import Cluster
-from tests.replicas import Guarded
+from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 
@@ -40,7 +40,7 @@ def test_a_server_keeps_its_address_and_data_over_a_kill(new_server: Callable[..
 def test_a_paused_server_takes_connections_and_stays_silent(
     new_server: Callable[..., Server],
 ) -> None:
-    """What a hung machine looks like from outside; afterwards it goes on as if nothing was."""
+    """Tests use it for a hung machine; after `resume` the server answers again."""
     server = new_server()
     server.pause()
     with (
@@ -73,9 +73,9 @@ def test_the_cluster_serves_every_slot(cluster: Cluster) -> None:
 
 
 @pytest.mark.live
-def test_the_sentinel_names_the_master(guarded: Guarded) -> None:
-    """The quorum of one knows who is in charge."""
-    assert guarded.current_master() == ("127.0.0.1", guarded.master.port)
+def test_the_sentinel_names_the_master(sentinel_group: SentinelGroup) -> None:
+    """Clients find the master through it."""
+    assert sentinel_group.current_master() == ("127.0.0.1", sentinel_group.master.port)
 
 
 @pytest.mark.live
@@ -83,7 +83,7 @@ def test_the_sentinel_names_the_master(guarded: Guarded) -> None:
 def test_no_server_outlives_a_killed_run(server_binary: Path) -> None:
     """Even SIGKILL of the test run leaves no server behind (Linux)."""
     if sys.platform != "linux":
-        pytest.skip("the leash is a Linux call")
+        pytest.skip("only Linux has PR_SET_PDEATHSIG")
     program = (
         "import pathlib, sys; from tests.servers import Server; "
         "print(Server(pathlib.Path(sys.argv[1])).start().pid, flush=True); input()"
@@ -101,14 +101,14 @@ def test_no_server_outlives_a_killed_run(server_binary: Path) -> None:
     wait_until(lambda: not is_alive(pid), what="the server to be gone")
 
 
-def test_waiting_in_vain_says_for_what() -> None:
-    """A deadline that passes names its condition, or nobody learns why."""
-    with pytest.raises(AssertionError, match="the moon"):
-        wait_until(lambda: False, within=0.02, what="the moon")
+def test_a_timeout_names_its_condition() -> None:
+    """Otherwise the failure would not explain itself."""
+    with pytest.raises(AssertionError, match="a result"):
+        wait_until(lambda: False, within=0.02, what="a result")
 
 
-def test_waiting_on_a_loop_takes_coroutines() -> None:
-    """Async tests wait with the same words."""
+def test_the_async_wait_accepts_coroutines() -> None:
+    """Conditions in async tests often have to await a call."""
     import asyncio
 
     async def pid() -> int:

@@ -26,20 +26,20 @@ ENVIRONMENTS = {"coordq/settings.py"}
 
 
 @pytest.fixture(scope="module")
-def house() -> measure.CodeSize:
+def code_size() -> measure.CodeSize:
     """The measures of the project, taken once."""
     return measure.measure(ROOT)
 
 
 def test_imports_only_go_down() -> None:
-    """The contracts of pyproject.toml hold, among them: engine is the only door to Redis."""
+    """The contracts of pyproject.toml hold, among them: only engine talks to Redis."""
     assert lint_imports(str(ROOT / "pyproject.toml"), no_cache=True) == 0
 
 
-def test_there_are_no_import_cycles(house: measure.CodeSize) -> None:
+def test_there_are_no_import_cycles(code_size: measure.CodeSize) -> None:
     """Also inside a package: two modules that need each other are one module, or three."""
-    assert house.import_cycles == []
-    assert house.import_depth <= IMPORT_DEPTH_MAX
+    assert code_size.import_cycles == []
+    assert code_size.import_depth <= IMPORT_DEPTH_MAX
 
 
 def test_files_stay_readable() -> None:
@@ -57,16 +57,16 @@ def test_folders_stay_readable() -> None:
     assert [folder for folder, count in folders.items() if count > FOLDER_FILES_MAX] == []
 
 
-def test_functions_stay_readable(house: measure.CodeSize) -> None:
+def test_functions_stay_readable(code_size: measure.CodeSize) -> None:
     """A function fits on a screen."""
-    longest = max(tape.function_max for tape in house.folders.values())
+    longest = max(folder.function_max for folder in code_size.folders.values())
 
-    assert longest <= FUNCTION_LINES_MAX, house.longest_function
+    assert longest <= FUNCTION_LINES_MAX, code_size.longest_function
 
 
-def test_every_test_says_why_it_matters(house: measure.CodeSize) -> None:
+def test_every_test_says_why_it_matters(code_size: measure.CodeSize) -> None:
     """The name says what, the docstring says why."""
-    assert house.tests_with_docstring == 1
+    assert code_size.tests_with_docstring == 1
 
 
 def test_only_the_clock_reads_time() -> None:

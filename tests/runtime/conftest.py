@@ -69,7 +69,7 @@ def new_spawner(tmp_path: Path, redis_url: str, namespace: str) -> Iterator[NewS
 @pytest.fixture
 def new_listening_worker(new_worker: NewWorker, tmp_path: Path) -> NewListeningWorker:
     """Starts a worker whose agents subscribe to topics and answer messages."""
-    file = tmp_path / "hearing.py"
+    file = tmp_path / "listening.py"
     file.write_text(textwrap.dedent(AGENT))
 
     def start(**settings: Any) -> Any:

@@ -110,20 +110,20 @@ def dead_messages(client: Client) -> list[DeadMessage]:
 
 def unacknowledged(client: Client, group: str) -> int:
     """Count the messages that consumers of the group hold."""
-    key = bus_keys.held(keys.root(client.namespace, 0), group)
+    key = bus_keys.in_flight(keys.root(client.namespace, 0), group)
     return int(client.engine.execute(0, "ZCARD", key))
 
 
 def redelivery_ms(client: Client, group: str) -> float:
     """Return when the first of them is delivered again; 0 if the group holds none."""
-    key = bus_keys.held(keys.root(client.namespace, 0), group)
+    key = bus_keys.in_flight(keys.root(client.namespace, 0), group)
     found = client.engine.execute(0, "ZRANGE", key, 0, 0, "WITHSCORES")
     return float(found[1]) if found else 0.0
 
 
 def released(client: Client, group: str) -> int:
     """Count the messages of the group that may be delivered again by now."""
-    key = bus_keys.held(keys.root(client.namespace, 0), group)
+    key = bus_keys.in_flight(keys.root(client.namespace, 0), group)
     seconds, micros = client.engine.execute(0, "TIME")
     return int(
         client.engine.execute(0, "ZCOUNT", key, "-inf", int(seconds) * 1000 + int(micros) // 1000)

@@ -14,7 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import Self
 
-from tests.servers import leashed
+from tests.servers import dying_with_parent
 from tests.waiting import wait_until
 
 _numbers = count(1)
@@ -39,7 +39,7 @@ class ProcessTree:
         """Start the process and wait until it is ready."""
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                leashed(*self.command()),
+                dying_with_parent(*self.command()),
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,

@@ -53,12 +53,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
         await run_in_thread(lambda: router.configure(**options))
 
     async def route(
-        self,
-        text: str,
-        *,
-        top: int = 1,
-        among: Collection[str] | None = None,
-        fresh: bool = False,
+        self, text: str, *, top: int = 1, among: Collection[str] | None = None, fresh: bool = False
     ) -> RouteDecision:
         """Decides whom a text concerns: `.route`, or up to `top` of them in `.routes`, and why.
 
@@ -141,12 +136,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
         from coordq.fleet.balance.factory import make_balancer
 
         query = agents.make_query(
-            role=role,
-            capabilities=capabilities,
-            task=task,
-            zone=zone,
-            text=text,
-            max_load=max_load,
+            role=role, capabilities=capabilities, task=task, zone=zone, text=text, max_load=max_load
         )
         balancer = make_balancer(kind, **options)
         pool = agent_selection.CandidatePool(

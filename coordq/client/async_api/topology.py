@@ -92,7 +92,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
             topology.clear(expected_version=expected_version, by=by, reason=reason)
         )
 
-    async def view(self, *, max_age: float = topology.FRESH_S) -> AccessView:
+    async def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:
         """Returns the topology in a form that answers who may send to whom.
 
         It is cached. After `max_age` seconds its version is compared with Redis, and it is fetched

@@ -27,7 +27,7 @@ from coordq.fleet.agents.directory import (
 from coordq.fleet.agents.registry import RegistryDelta, StandIn, UpdateResult
 from coordq.names import check_name
 from coordq.number_validation import is_number, whole
-from coordq.sentence_parts import join_names
+from coordq.wording import join_names
 
 TRIES: Final = 20
 """How often a change is merged with concurrent ones before it is a conflict."""

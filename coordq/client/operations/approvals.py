@@ -34,7 +34,7 @@ def answer(
     Raises TaskNotFound, FlowNotFound, Conflict, InvalidInput.
     """
     if step:
-        task_id = yield from member(task_id, step)
+        task_id = yield from step_id(task_id, step)
     try:
         yield waits.resolve_approval(
             task_id, approved=approved, by=by, note=note, value=value, key=key
@@ -44,17 +44,17 @@ def answer(
         raise
 
 
-def member(flow_id: str, step: str) -> Operation[str]:
+def step_id(flow_id: str, step: str) -> Operation[str]:
     """Finds the id of a flow's task by its key. Raises TaskNotFound, FlowNotFound."""
     view: FlowView = yield queries.get_flow(check_id(flow_id))
     keys: list[str] = []
     at, pages = 0, 1
     while at < pages:
         page: queries.FlowGraphPage = yield queries.get_graph_page(flow_id, at)
-        for node in page.steps:
-            if node.key == step:
-                return node.id
-        keys += [node.key for node in page.steps]
+        for one in page.steps:
+            if one.key == step:
+                return one.id
+        keys += [one.key for one in page.steps]
         at, pages = at + 1, page.pages
     raise TaskNotFound(
         f"Flow {view.name!r} ({flow_id}) has no task {step!r}{did_you_mean(step, keys)}. "
@@ -71,9 +71,9 @@ def _is_flow(task_id: str) -> Operation[None]:
     except FlowNotFound:
         return
     waiting = [
-        node.key
-        for node in view.steps
-        if node.kind == "approval" and node.state == TaskState.SUSPENDED
+        step.key
+        for step in view.steps
+        if step.kind == "approval" and step.state == TaskState.SUSPENDED
     ]
     named = ", ".join(waiting[:NAMED_MAX]) or "none"
     raise TaskNotFound(

@@ -49,7 +49,7 @@ class Audit:
 
     namespace: str
     shard: int
-    look: bool = False
+    dry_run: bool = False
     """Reports what is wrong and changes nothing."""
     epoch: int | None = None
     report: AuditReport = field(default_factory=AuditReport)
@@ -81,7 +81,7 @@ class Audit:
         self.report.suspects += len(suspects)
         for some in chunks(suspects, size):
             found = yield checks.repair_inconsistency(
-                self.shard, some, epoch=self.epoch, dry_run=self.look
+                self.shard, some, epoch=self.epoch, dry_run=self.dry_run
             )
             self.report.findings += found
 
@@ -106,7 +106,9 @@ class Audit:
             queues.update(unlisted)
             yield from self._repair([("queue", name) for name in unlisted])
             yield from self._check_other_keys(page.indexes)
-            yield from self._repair((yield from dependencies.lists(page.indexes.get("kids", ()))))
+            yield from self._repair(
+                (yield from dependencies.lists(page.indexes.get("children", ())))
+            )
             for ids in chunks(page.tasks):
                 records = yield from self._records(ids)
                 dependencies.read(ids, records)
@@ -144,19 +146,19 @@ class Audit:
             suspects += checks.fences_ahead(expected.fences, last)
         yield from self._repair(suspects)
 
-    def _check_other_keys(self, books: dict[str, list[str]]) -> Operation[None]:
+    def _check_other_keys(self, indexes: dict[str, list[str]]) -> Operation[None]:
         """Checks the keys of a page that are no tasks."""
         for kind in ("line", "slot", "park"):
-            yield from self._repair([(kind, rest) for rest in books.get(kind, ())])
-        yield from self._check_flows(books.get("flow", ()))
+            yield from self._repair([(kind, rest) for rest in indexes.get(kind, ())])
+        yield from self._check_flows(indexes.get("flow", ()))
         for kind in ("payload", "saved", "need"):
-            for ids in chunks(books.get(kind, ())):
+            for ids in chunks(indexes.get(kind, ())):
                 present = yield self._command("EXISTS", *(keys.task(self.root, one) for one in ids))
                 if present < len(ids):
                     yield from self._repair([(kind, one) for one in ids])
-        for name in books.get("listening", ()):
+        for name in indexes.get("listening", ()):
             yield from self._check_listeners(name)
-        for digests in chunks(books.get("unique", ())):
+        for digests in chunks(indexes.get("unique", ())):
             names = (keys.unique(self.root, digest) for digest in digests)
             holders = yield self._command("MGET", *names)
             records = yield from self._records([(one or b"-").decode() for one in holders])
@@ -166,7 +168,7 @@ class Audit:
         """Checks whether tasks that are listed for a signal wait for it."""
         cursor = "0"
         while True:
-            words = ("ZSCAN", keys.listening(self.root, name), cursor, "COUNT", PAGE)
+            words = ("ZSCAN", keys.signal_waiters(self.root, name), cursor, "COUNT", PAGE)
             after, flat = yield self._command(*words)
             who = [one.decode(errors="replace") for one in flat[::2]]
             yield from self._repair([("listening", f"{one} {name}") for one in who])
@@ -219,11 +221,11 @@ class Audit:
 
     def _recount_queues(self, queues: Sequence[str]) -> Operation[None]:
         """Recounts the queues, but not if a dry run found errors on which the counts depend."""
-        if self.look and self.report.findings:
+        if self.dry_run and self.report.findings:
             return
         for some in chunks(queues, 100):
             counted = yield checks.recount_queue(
-                self.shard, some, epoch=self.epoch, dry_run=self.look
+                self.shard, some, epoch=self.epoch, dry_run=self.dry_run
             )
             self.report.findings += counted.findings
             for name in counted.large:
@@ -233,7 +235,7 @@ class Audit:
         """Recounts a queue that was too large to share a call, or for any single call."""
         if not alone:
             counted = yield checks.recount_queue(
-                self.shard, [queue], epoch=self.epoch, dry_run=self.look
+                self.shard, [queue], epoch=self.epoch, dry_run=self.dry_run
             )
             self.report.findings += counted.findings
             if not counted.large:
@@ -243,7 +245,7 @@ class Audit:
             if not token:
                 continue
             found = yield checks.set_queue_counters(
-                self.shard, queue, token, sums, epoch=self.epoch, dry_run=self.look
+                self.shard, queue, token, sums, epoch=self.epoch, dry_run=self.dry_run
             )
             if found is not None:
                 self.report.findings += found
@@ -298,7 +300,7 @@ class Audit:
                     first = page.token
                     lines = yield from self._ready_lists(queue)
                     places += [("line", one) for one in lines]
-                    slots = yield self._command("SMEMBERS", keys.parks(self.root))
+                    slots = yield self._command("SMEMBERS", keys.limits_with_waiting(self.root))
                     places += [("park", one.decode()) for one in slots]
         return first, {
             "ready": sums["line"].count + sums["park"].count,
@@ -310,7 +312,7 @@ class Audit:
     def _ready_lists(self, queue: str) -> Operation[list[str]]:
         """Returns the ready lists of a queue; a fair one has a list for each tenant."""
         lines: list[str] = []
-        heads = yield self._command("ZRANGE", keys.heads(self.root, queue), 0, -1)
+        heads = yield self._command("ZRANGE", keys.ready_index(self.root, queue), 0, -1)
         for line in (one.decode() for one in heads):
             if line.endswith("~"):
                 tenants = yield self._command("ZRANGE", keys.fair(self.root, queue, line), 0, -1)
@@ -325,12 +327,12 @@ def _id_in(kind: str, member: str) -> str:
     return member[-22:] if kind == "due" else member[:22]
 
 
-def run(engine: Engine, *, look: bool, shard: int = 0) -> Iterator[AuditReport]:
+def run(engine: Engine, *, dry_run: bool, shard: int = 0) -> Iterator[AuditReport]:
     """Audits a shard at once. Yields the report after each step; the last one is complete.
 
     Raises RedisUnreachable, ReadOnly.
     """
-    work = Audit(engine.namespace, shard, look)
+    work = Audit(engine.namespace, shard, dry_run)
     plan = work.plan()
     answer: Any = None
     while True:

@@ -37,8 +37,8 @@ class DependencyAudit:
 
     def begin(self) -> Operation[list[Suspect]]:
         """Reads which ended tasks are notifying their dependents now. Returns them as suspects."""
-        telling: list[bytes] = yield self._command("HKEYS", keys.rippling(self._root))
-        self._scan = WaitGraphScan({one.decode(errors="replace") for one in telling})
+        propagating: list[bytes] = yield self._command("HKEYS", keys.edge_progress(self._root))
+        self._scan = WaitGraphScan({one.decode(errors="replace") for one in propagating})
         return [("ripple", one) for one in sorted(self._scan.notifying)]
 
     def read(self, ids: Sequence[str], records: Sequence[bytes | None]) -> None:
@@ -55,7 +55,7 @@ class DependencyAudit:
                 if will_notify:
                     yield from self._read_list(parent, lambda _, edges: self._scan.add_edges(edges))
                 elif will_notify is None:
-                    orphaned.append(("kids", parent))
+                    orphaned.append(("children", parent))
         return orphaned
 
     def suspects(self) -> Operation[list[Suspect]]:
@@ -74,7 +74,7 @@ class DependencyAudit:
         yield from self._read_all(predecessors)
         found: list[Suspect] = []
         for task_id in waiting:
-            edges = yield self._command("HGET", keys.need(self._root, task_id), "of")
+            edges = yield self._command("HGET", keys.pending_parents(self._root, task_id), "of")
             found.append(("orphan", predecessors.subject(task_id, edges)))
         return found
 
@@ -89,7 +89,7 @@ class DependencyAudit:
                 records = yield from self._records(ids)
                 for task_id, record in zip(ids, records, strict=True):
                     predecessors.read(task_id, () if record is None else children_in(record))
-            for parent in page.indexes.get("kids", ()):
+            for parent in page.indexes.get("children", ()):
                 yield from self._read_list(parent, predecessors.add_edges)
             cursor = after.decode()
             if cursor == "0":
@@ -111,7 +111,7 @@ class DependencyAudit:
         """Reads all entries of a dependency list."""
         first = 0
         while True:
-            words = ("LRANGE", keys.kids(self._root, parent), first, first + PAGE - 1)
+            words = ("LRANGE", keys.children(self._root, parent), first, first + PAGE - 1)
             edges: list[bytes] = yield self._command(*words)
             read(parent, edges)
             first += PAGE

@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 from uuid import uuid4
 
-from coordq.bus import channel_capacity, queries
-from coordq.bus import consumer_group as groups_of
+from coordq.bus import channel_capacity, consumer_group, queries
 from coordq.bus import dead_letters as bus_dead_letters
 from coordq.bus.channel import check_channel, check_group, shard_of_channel
 from coordq.bus.cleanup import BusCleanupPage, cleanup
@@ -26,7 +25,7 @@ CLEANUP_PAGES_MAX: Final = 50
 def add_group(shards: int, group: ConsumerGroup, *, only_new: bool = False) -> Operation[None]:
     """Creates or changes a consumer group on all shards."""
     for shard in range(shards):
-        yield groups_of.subscribe(shard, group, only_new=only_new)
+        yield consumer_group.subscribe(shard, group, only_new=only_new)
 
 
 def delete_group(shards: int, name: str) -> Operation[None]:
@@ -34,7 +33,7 @@ def delete_group(shards: int, name: str) -> Operation[None]:
     check_group(name)
     known = False
     for shard in range(shards):
-        known = (yield groups_of.unsubscribe(shard, name)) or known
+        known = (yield consumer_group.unsubscribe(shard, name)) or known
     for shard in range(shards if known else 0):
         cursor, pages = "c0", 0
         while cursor and pages < CLEANUP_PAGES_MAX:

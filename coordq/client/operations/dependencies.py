@@ -24,10 +24,7 @@ _INCOMPATIBLE: Final = {
 
 
 def after(
-    builder: TaskBuilder,
-    name: str,
-    args: Mapping[str, Any] | None,
-    options: Mapping[str, Any],
+    builder: TaskBuilder, name: str, args: Mapping[str, Any] | None, options: Mapping[str, Any]
 ) -> Call[EnqueueResult]:
     """Makes the call that enqueues a task after those that options["depends_on"] names.
 

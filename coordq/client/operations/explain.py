@@ -12,31 +12,31 @@ from coordq.fleet.read_only import parse_read_only
 from coordq.ids import shard_of
 from coordq.work import queries
 from coordq.work.checkpoints import get_checkpoints
-from coordq.work.explain import explain_task as explain
-from coordq.work.explain_waiting import explain_suspended, explain_waiting
+from coordq.work.explain_dependencies import explain_suspended, explain_waiting
+from coordq.work.explain_task import explain_task as explain
 from coordq.work.task import Task, TaskState, read_task
 
 
 def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
     """Explains in a sentence why a task is not running. Raises TaskNotFound, UnrecognizedData."""
-    glance: queries.TaskDetails = yield queries.get_task(task_id)
-    if glance.task.state is TaskState.WAITING:
-        return (yield from _waiting(namespace, glance.task))
-    if glance.task.state is TaskState.SUSPENDED:
+    details: queries.TaskDetails = yield queries.get_task(task_id)
+    if details.task.state is TaskState.WAITING:
+        return (yield from _waiting(namespace, details.task))
+    if details.task.state is TaskState.SUSPENDED:
         (fields,) = yield get_checkpoints(shard_of(task_id), [task_id])
-        return explain_suspended(glance.task, fields, now_ms=clock.now_ms())
+        return explain_suspended(details.task, fields, now_ms=clock.now_ms())
     seen = yield from read_stats(shards)
     shard = shard_of(task_id)
     stopped: bytes | None = yield RedisCommand(
-        shard, ("GET", keys.readonly(keys.root(namespace, shard)))
+        shard, ("GET", keys.read_only(keys.root(namespace, shard)))
     )
-    return explain(glance, seen.workers, stopped=parse_read_only(stopped))
+    return explain(details, seen.workers, stopped=parse_read_only(stopped))
 
 
 def _waiting(namespace: str, task: Task) -> Operation[str]:
     """Names the tasks that a waiting task waits for; in a flow by their keys."""
     shard = shard_of(task.id)
-    key = keys.need(keys.root(namespace, shard), task.id)
+    key = keys.pending_parents(keys.root(namespace, shard), task.id)
     counts: list[bytes | None] = yield RedisCommand(shard, ("HMGET", key, "left", "of"))
     left, of = (int(one or 1) for one in counts)
     if not task.spec.flow:
@@ -47,7 +47,7 @@ def _waiting(namespace: str, task: Task) -> Operation[str]:
         return explain_waiting(task, (), left=left, of=of)
     if view.state == "building":
         return f"Its flow {view.id} has not been launched yet."
-    before = [(node.key, node.state) for node in view.parents_of(task.id) if not node.ended]
+    before = [(step.key, step.state) for step in view.parents_of(task.id) if not step.ended]
     return explain_waiting(task, before, left=left, of=of)
 
 

@@ -7,18 +7,18 @@ from coordq.durations import format_duration
 from coordq.errors import InvalidOption, Refused, WorkerNotFound
 from coordq.fleet import read_only as fleet_read_only
 from coordq.fleet import spawner_registry
-from coordq.fleet.agents import stats as counting
+from coordq.fleet.agents import stats as agent_statistics
 from coordq.fleet.agents.stats import AgentStats
 from coordq.fleet.election import LeadershipStatus, get_leader
 from coordq.fleet.leader_events import add_leader_events
 from coordq.fleet.leader_reports import get_leader_reports
 from coordq.fleet.membership import member_list
-from coordq.fleet.membership import status as seeing
+from coordq.fleet.membership import status as membership_status
 from coordq.fleet.membership.status import FleetData, FleetStatus
 from coordq.names import check_name
 from coordq.number_validation import is_whole
 from coordq.phi_accrual import SUSPECT_BEATS
-from coordq.sentence_parts import join_names
+from coordq.wording import join_names
 from coordq.work.heartbeat import ReleasedPage, release_worker_claims
 
 EXPECTED_MAX = 1_000_000
@@ -26,18 +26,18 @@ EXPECTED_MAX = 1_000_000
 
 def status() -> Operation[FleetStatus]:
     """Reads leader, workers and health."""
-    view: FleetData = yield seeing.get_members()
+    view: FleetData = yield membership_status.get_members()
     leadership: LeadershipStatus = yield get_leader()
     reports: dict[str, dict[str, object]] = yield get_leader_reports("fleet", "rates")
     groups: list[dict[str, object]] = yield spawner_registry.list_spawners()
-    return seeing.build_status(view, leadership, groups=tuple(groups), reports=reports)
+    return membership_status.build_status(view, leadership, groups=tuple(groups), reports=reports)
 
 
 def agent_stats() -> Operation[tuple[AgentStats, ...]]:
     """Reads the statistics of all agents."""
-    infos: list[dict[str, object]] = yield counting.get_worker_infos()
+    infos: list[dict[str, object]] = yield agent_statistics.get_worker_infos()
     reports: dict[str, dict[str, object]] = yield get_leader_reports("rates")
-    return counting.summarize(infos, reports.get("rates"))
+    return agent_statistics.summarize(infos, reports.get("rates"))
 
 
 def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:
@@ -46,16 +46,16 @@ def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:
     Raises WorkerNotFound, and Refused for a worker that sends heartbeats.
     """
     check_name("worker", worker)
-    view: FleetData = yield seeing.get_members()
+    view: FleetData = yield membership_status.get_members()
     member = view.member_list.members.get(worker)
-    said = view.worker_infos.get(worker)
-    if member is None and said is None and worker not in view.beats:
+    worker_info = view.worker_infos.get(worker)
+    if member is None and worker_info is None and worker not in view.beats:
         names = join_names(sorted({*view.member_list.members, *view.beats})) or "none"
         raise WorkerNotFound(
             f"No worker {worker!r} is in the fleet; there are: {names}.", worker=worker
         )
     known = member or member_list.new_member(
-        worker, said or member_list.WorkerInfo(), now_ms=view.now_ms, last_beat_ms=0
+        worker, worker_info or member_list.WorkerInfo(), now_ms=view.now_ms, last_beat_ms=0
     )
     silence_ms = int(SUSPECT_BEATS[0] * known.beat_ms)
     for shard in range(shards):
@@ -66,23 +66,15 @@ def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:
                 f"To end it, use `coordq workers stop {worker}`.",
                 worker=worker,
             )
-    given_back = yield from _bury(shards, worker)
+    given_back = yield from _release_claims(shards, worker)
     claims = "1 claim goes" if given_back == 1 else f"{given_back} claims go"
     yield add_leader_events(
-        0,
-        None,
-        [
-            (
-                "worker-forgotten",
-                worker,
-                f"by {by}, who says it is gone; {claims} back",
-            )
-        ],
+        0, None, [("worker-forgotten", worker, f"by {by}, who says it is gone; {claims} back")]
     )
     return given_back
 
 
-def _bury(shards: int, worker: str) -> Operation[int]:
+def _release_claims(shards: int, worker: str) -> Operation[int]:
     given_back = 0
     for shard in range(shards):
         cursor: int | None = 0

@@ -41,11 +41,11 @@ def _whole(view: FlowView) -> Operation[FlowView]:
         edges += page.edges
         at, pages = at + 1, page.pages
     whole = replace(view, steps=tuple(found), edges=tuple(edges))
-    node = whole.returned_step()
-    if node is None or view.state != TaskState.SUCCEEDED or node.state != TaskState.SUCCEEDED:
+    step = whole.returned_step()
+    if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
         return whole
     try:
-        (task,) = yield notify_on_completion([node.id])
+        (task,) = yield notify_on_completion([step.id])
     except TaskNotFound:  # it has expired since
         return whole
     return replace(whole, result=task.result)

@@ -19,15 +19,15 @@ def read_flow_progress(namespace: str, seen: Operation[FlowView]) -> Operation[F
     view = yield from seen
     shard = shard_of(view.id)
     root = keys.root(namespace, shard)
-    flat: list[bytes] = yield RedisCommand(shard, ("HGETALL", keys.pace(root)))
+    flat: list[bytes] = yield RedisCommand(shard, ("HGETALL", keys.task_durations(root)))
     pairs = zip(flat[::2], flat[1::2], strict=True)
-    said: dict[str, Progress | None] = {}
-    for ids in chunks([node.id for node in view.steps if node.state in ACTIVE_STATES]):
+    reported: dict[str, Progress | None] = {}
+    for ids in chunks([step.id for step in view.steps if step.state in ACTIVE_STATES]):
         names = (keys.progress(root, task_id) for task_id in ids)
         texts: list[bytes | None] = yield RedisCommand(shard, ("MGET", *names))
-        said |= {task_id: _read(text) for task_id, text in zip(ids, texts, strict=True)}
+        reported |= {task_id: _read(text) for task_id, text in zip(ids, texts, strict=True)}
     return compute_progress(
-        view, durations_ms=read_durations(dict(pairs)), progress=said, now_ms=clock.now_ms()
+        view, durations_ms=read_durations(dict(pairs)), progress=reported, now_ms=clock.now_ms()
     )
 
 

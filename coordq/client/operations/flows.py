@@ -16,7 +16,7 @@ from coordq.engine.replication import replicated
 from coordq.errors import FlowFailed, InvalidFlow, InvalidOption, NotReplicated
 from coordq.ids import shard_of
 from coordq.number_validation import whole
-from coordq.work import queries as looking
+from coordq.work import queries as task_queries
 from coordq.work.flow import store
 from coordq.work.flow.plan import Edge, FlowPlan
 from coordq.work.flow.status import queries
@@ -67,8 +67,8 @@ def run_flow(plan: FlowPlan, *, force: bool, durability: str) -> Operation[None]
         launch.read(reply)
         return True
 
-    told = Call(launch.script, launch.shard, launch.args, read)
-    confirmed: bool = yield replicated(told, lambda _, replica: replica)
+    start = Call(launch.script, launch.shard, launch.args, read)
+    confirmed: bool = yield replicated(start, lambda _, replica: replica)
     if not confirmed:
         raise NotReplicated(
             f"No replica confirmed flow {plan.name!r} ({plan.id}) in time. It is on the primary "
@@ -115,11 +115,11 @@ def results(flow_id: str) -> Operation[tuple[Any] | None]:
     if view.returns:
         return (view.result,)
     wanted = {
-        key: node.id for key, node in view.last_steps().items() if node.state == TaskState.SUCCEEDED
+        key: step.id for key, step in view.last_steps().items() if step.state == TaskState.SUCCEEDED
     }
     found: dict[str, Any] = {}
     for ids in chunks(list(wanted.values())):
-        tasks: list[Task | None] = yield looking.notify_on_completion(ids)
+        tasks: list[Task | None] = yield task_queries.notify_on_completion(ids)
         found |= {task.id: task.result for task in tasks if task is not None}
     return ({key: found.get(task_id) for key, task_id in wanted.items()},)
 
@@ -127,22 +127,22 @@ def results(flow_id: str) -> Operation[tuple[Any] | None]:
 def flow_failed(view: FlowView) -> FlowFailed:
     """Makes the error for a flow without results. It names the failed tasks and their errors."""
     failures = view.failures()
-    reasons = [f"{node.key}: {_why(node)}" for node in failures[:NAMED_MAX]]
+    reasons = [f"{step.key}: {_why(step)}" for step in failures[:NAMED_MAX]]
     if len(failures) > NAMED_MAX:
         reasons.append(f"and {len(failures) - NAMED_MAX} more")
     because = f": {'; '.join(reasons)}" if reasons else ""
     was = "was cancelled" if view.state == TaskState.CANCELLED else f"has {view.state}"
-    told = f"{was}{because}".removesuffix(".")
+    ending = f"{was}{because}".removesuffix(".")
     return FlowFailed(
-        f"Flow {view.name!r} ({view.id}) {told}. See `coordq flow show {view.id}`.",
+        f"Flow {view.name!r} ({view.id}) {ending}. See `coordq flow show {view.id}`.",
         id=view.id,
         state=view.state,
-        failed={node.key: node.error for node in failures},
+        failed={step.key: step.error for step in failures},
     )
 
 
-def _why(node: StepView) -> str:
-    error = node.error or {}
+def _why(step: StepView) -> str:
+    error = step.error or {}
     return f"{error.get('type', 'error')}: {error.get('message', 'no reason was recorded')}"
 
 
@@ -186,20 +186,20 @@ def add_tasks(flow_id: str, flow: Flow, *, after: Any) -> Operation[dict[str, st
     view = yield from get(flow_id, steps=True)
     made = flow.plan(shard_of(flow_id))
     roots = tuple(Edge(_member(view, one)) for one in _listed(after))
-    taken = {node.key for node in view.steps}
-    for node in made.steps:
-        if node.key in taken:
+    taken = {step.key for step in view.steps}
+    for step in made.steps:
+        if step.key in taken:
             raise InvalidFlow(
-                f"Flow {view.name!r} ({flow_id}) has a task {node.key!r} already.",
+                f"Flow {view.name!r} ({flow_id}) has a task {step.key!r} already.",
                 flow=view.name,
-                node=node.key,
+                step=step.key,
             )
-    nodes = [
-        node if node.parents or node.is_fallback else replace(node, parents=roots)
-        for node in made.steps
+    steps = [
+        step if step.parents or step.is_fallback else replace(step, parents=roots)
+        for step in made.steps
     ]
-    yield from store.add_tasks(flow_id, nodes)
-    return {node.key: node.id for node in nodes}
+    yield from store.add_tasks(flow_id, steps)
+    return {step.key: step.id for step in steps}
 
 
 def _listed(after: Any) -> Iterable[str]:
@@ -208,11 +208,11 @@ def _listed(after: Any) -> Iterable[str]:
 
 def _member(view: FlowView, which: str) -> str:
     """Returns the id of a flow's task, found by its key or id. Raises InvalidFlow."""
-    for node in view.steps:
-        if which in (node.key, node.id):
-            return node.id
+    for step in view.steps:
+        if which in (step.key, step.id):
+            return step.id
     raise InvalidFlow(
-        f"Flow {view.name!r} ({view.id}) has no task {which!r}.", flow=view.name, node=which
+        f"Flow {view.name!r} ({view.id}) has no task {which!r}.", flow=view.name, step=which
     )
 
 

@@ -14,7 +14,7 @@ from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.work.enqueue import EnqueueResult
 from coordq.work.schedules import occurrences, store
-from coordq.work.schedules import schedule as scheduling
+from coordq.work.schedules import schedule as schedule_definition
 from coordq.work.schedules.schedule import Schedule
 from coordq.work.schedules.store import FireResult, SchedulePage, ScheduleView
 
@@ -29,10 +29,10 @@ def make(name: str, task: str, args: Mapping[str, Any] | None, given: dict[str, 
     """
     own = ("every", "cron", "tz", "overlap", "missed", "start", "end", "jitter")
     timing = {key: given.pop(key) for key in own if key in given}
-    return scheduling.make_schedule(name, task, args, options=given, **timing)
+    return schedule_definition.make_schedule(name, task, args, options=given, **timing)
 
 
-def _look(shards: int, name: str) -> Operation[tuple[SchedulePage, ScheduleView | None]]:
+def _read_schedule(shards: int, name: str) -> Operation[tuple[SchedulePage, ScheduleView | None]]:
     shard = store.shard_of_schedule(check_name("schedule", name), shards)
     seen: SchedulePage = yield store.get_schedule(shard, name)
     return seen, seen.schedules[0] if seen.schedules else None
@@ -45,7 +45,7 @@ def get(shards: int, name: str) -> Operation[ScheduleView]:
 
 
 def _known(shards: int, name: str) -> Operation[tuple[SchedulePage, ScheduleView]]:
-    seen, view = yield from _look(shards, name)
+    seen, view = yield from _read_schedule(shards, name)
     if view is None:
         listed = yield from list_schedules(shards)
         names = ", ".join(one.name for one in listed[:20]) or "none yet"
@@ -80,7 +80,7 @@ def add(shards: int, made: Schedule, *, paused: bool, may_replace: bool) -> Oper
     """
     shard = store.shard_of_schedule(made.name, shards)
     while True:
-        seen, old = yield from _look(shards, made.name)
+        seen, old = yield from _read_schedule(shards, made.name)
         readable = None if old is None or old.problem else old
         if readable is not None and readable.schedule.to_text() == made.to_text():
             return replace(readable, change="unchanged")
@@ -175,7 +175,7 @@ def trigger(shards: int, name: str) -> Operation[EnqueueResult]:
 
 def delete_schedule(shards: int, name: str) -> Operation[None]:
     """Deletes a schedule, also one that cannot be read. Raises ScheduleNotFound."""
-    _, view = yield from _look(shards, name)
+    _, view = yield from _read_schedule(shards, name)
     if view is None:
         yield from _known(shards, name)
     yield store.delete_schedule(store.shard_of_schedule(name, shards), name)

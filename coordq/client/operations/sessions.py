@@ -175,15 +175,15 @@ def say(
     """Sends the next turn."""
     _speaker_name(speaker)
     if kind in session_calls.SYSTEM:
-        raise InvalidMessage(f"kind={kind!r} is said by the session itself.")
-    said: dict[str, Any] = {"sender": speaker.name, "kind": kind, **envelope}
+        raise InvalidMessage(f"kind={kind!r} is reserved for the session's own notices.")
+    header: dict[str, Any] = {"sender": speaker.name, "kind": kind, **envelope}
     if speaker.acting and speaker.acting != speaker.name:
-        said["causation_id"] = f"stand-in:{speaker.acting}"
+        header["causation_id"] = f"stand-in:{speaker.acting}"
     shard = shard_of(speaker.session_id)
     message_id = new_id(shard)
     if reply:
-        said["reply_to"] = reply_address(shard, message_id)
-    made = encode_message(f"~{speaker.session_id}", body, id=message_id, **said)
+        header["reply_to"] = reply_address(shard, message_id)
+    made = encode_message(f"~{speaker.session_id}", body, id=message_id, **header)
     turn: SentTurn = yield session_calls.append_turn(
         speaker.session_id,
         speaker.name,
@@ -209,30 +209,30 @@ def ask(
 
     Repeated after a crash it is the same question.
     """
-    said: SentTurn = yield from say(speaker, body, kind="ask", to=[to], reply=True)
+    sent: SentTurn = yield from say(speaker, body, kind="ask", to=[to], reply=True)
     shard = shard_of(speaker.session_id)
-    key = bus_keys.replies(keys.root(namespace, shard), said.id)
+    key = bus_keys.replies(keys.root(namespace, shard), sent.id)
     deadline, after = monotonic() + limit_s, "0"
     while True:
         turns: tuple[SessionView, list[Turn]] = yield session_calls.get_session(
-            speaker.session_id, after=said.turn, limit=session_calls.PAGE
+            speaker.session_id, after=sent.turn, limit=session_calls.PAGE
         )
         for turn in turns[1]:
-            if turn.kind == "reply" and turn.message.correlation_id == said.id:
+            if turn.kind == "reply" and turn.message.correlation_id == sent.id:
                 # parts of it may not have been read yet
                 entries = yield RedisCommand(shard, ("XREAD", "STREAMS", key, after))
-                _take_parts(to, said.id, entries, on_part)
+                _take_parts(to, sent.id, entries, on_part)
                 return turn.body
         block = min(BLOCK_S, deadline - monotonic())
         if block <= 0:
             raise WaitTimeout(
-                f"{to!r} did not answer turn {said.turn} of session {speaker.session_id} within "
+                f"{to!r} did not answer turn {sent.turn} of session {speaker.session_id} within "
                 f"{limit_s:g} s.",
-                id=said.id,
+                id=sent.id,
             )
         words = ("XREAD", "BLOCK", max(1, int(block * 1000)), "STREAMS", key, after)
         entries = yield RedisCommand(shard, words, timeout_s=block)
-        last = _take_parts(to, said.id, entries, on_part)
+        last = _take_parts(to, sent.id, entries, on_part)
         if last is not None:
             return last.body
         after = entries[0][1][-1][0].decode() if entries else after
@@ -307,7 +307,7 @@ def decide_offer(speaker: SessionSpeaker, kind: str, offer: int, body: Any) -> O
                 id=speaker.session_id,
             )
         try:
-            said: SentTurn = yield from say(
+            sent: SentTurn = yield from say(
                 speaker,
                 body,
                 kind=kind,
@@ -316,7 +316,7 @@ def decide_offer(speaker: SessionSpeaker, kind: str, offer: int, body: Any) -> O
             )
         except Conflict:
             continue  # another turn came first: check again
-        return said
+        return sent
 
 
 def _check_offer(speaker: SessionSpeaker, offer: int, turns: Sequence[Turn]) -> None:

@@ -15,7 +15,7 @@ from coordq.errors import Conflict, TaskNotFound
 from coordq.ids import shard_of
 from coordq.number_validation import whole
 from coordq.work import dead_letters, queries
-from coordq.work import enqueue as ordering
+from coordq.work import enqueue as enqueue_calls
 from coordq.work.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.options import BatchKey
 from coordq.work.task import Task, TaskState
@@ -85,11 +85,13 @@ class EnqueueCalls(BatchCalls[TaskRequest, EnqueueResult]):
 
     def one(self, request: TaskRequest) -> Call[EnqueueResult]:
         """Enqueues one task."""
-        return ordering.enqueue(request)
+        return enqueue_calls.enqueue(request)
 
     def many(self, requests: Sequence[TaskRequest]) -> Call[list[EnqueueResult]]:
         """Enqueues tasks of one lane."""
-        return ordering.enqueue_many(requests, on_full=_shared_mode(requests[0].template.on_full))
+        return enqueue_calls.enqueue_many(
+            requests, on_full=_shared_mode(requests[0].template.on_full)
+        )
 
 
 def _shared_mode(on_full: str) -> str:
@@ -105,11 +107,11 @@ def wait_for_room(namespace: str, request: TaskRequest) -> Operation[EnqueueResu
     while True:
         left = deadline - monotonic()
         if left <= 0:
-            last: EnqueueResult = yield ordering.enqueue(request, on_full="reject")
+            last: EnqueueResult = yield enqueue_calls.enqueue(request, on_full="reject")
             return last
         block = min(left, BLOCK_S)
         yield RedisCommand(shard, ("BLPOP", space, blocking(block)), timeout_s=block)
-        result: EnqueueResult = yield ordering.enqueue(request)
+        result: EnqueueResult = yield enqueue_calls.enqueue(request)
         if not result.no_room:
             return result
 
@@ -121,16 +123,16 @@ def enqueue_when_room(namespace: str, request: TaskRequest) -> Operation[Enqueue
     """
     if request.template.on_full != "reject":
         return (yield from wait_for_room(namespace, request))
-    result: EnqueueResult = yield ordering.enqueue(request, on_full="reject")
+    result: EnqueueResult = yield enqueue_calls.enqueue(request, on_full="reject")
     return result
 
 
 def enqueue(namespace: str, request: TaskRequest) -> Operation[EnqueueResult]:
     """Enqueues one task. Raises QueueFull, DuplicateTask."""
-    result: EnqueueResult = yield ordering.enqueue(request)
+    result: EnqueueResult = yield enqueue_calls.enqueue(request)
     if result.no_room:
         result = yield from wait_for_room(namespace, request)
-    ordering.check_duplicate(request, result)
+    enqueue_calls.check_duplicate(request, result)
     return result
 
 
@@ -139,7 +141,7 @@ def batch_calls(
 ) -> Iterator[Call[list[EnqueueResult]]]:
     """Makes a call for each batch."""
     for mode, places in batches:
-        yield ordering.enqueue_many([requests[at] for at in places], on_full=mode)
+        yield enqueue_calls.enqueue_many([requests[at] for at in places], on_full=mode)
 
 
 def collect_results(
@@ -159,7 +161,7 @@ def collect_results(
             if not result.created:
                 if result.no_room:
                     done = yield from wait_for_room(namespace, requests[at])
-                ordering.check_duplicate(requests[at], done)
+                enqueue_calls.check_duplicate(requests[at], done)
             results[at] = done
     return [results[at] for at in range(len(requests))]
 

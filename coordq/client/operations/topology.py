@@ -18,7 +18,7 @@ from coordq.fleet.topology.topology import Topology, invalid_topology
 from coordq.fleet.topology.validate import check_topology
 from coordq.number_validation import is_whole
 
-FRESH_S: Final = 1.0
+MAX_AGE_S: Final = 1.0
 """For so long a cached topology is used without asking Redis."""
 
 

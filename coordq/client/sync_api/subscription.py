@@ -10,8 +10,7 @@ from uuid import uuid4
 
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
-from coordq.bus.receive import ReceiveResult, ack_and_receive
-from coordq.bus.receive import extend_visibility as hold
+from coordq.bus.receive import ReceiveResult, ack_and_receive, extend_visibility
 from coordq.bus.session import reply_to
 from coordq.client import arguments
 from coordq.client.operations import bus
@@ -174,7 +173,10 @@ class Subscription(APIBase):
     def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
         """Keeps a message for another visibility timeout. False: another consumer has it."""
         entry = prefetched.entry
-        if self._engine.run(hold(entry.shard, self._buffer.consumer, [entry.given])) == 0:
+        if (
+            self._engine.run(extend_visibility(entry.shard, self._buffer.consumer, [entry.given]))
+            == 0
+        ):
             return False
         entry.since = monotonic()
         return True

@@ -91,7 +91,7 @@ class TopologyAPI(APIBase):
         """Removes the topology: every agent may send to every other. Raises Conflict."""
         return self._run(topology.clear(expected_version=expected_version, by=by, reason=reason))
 
-    def view(self, *, max_age: float = topology.FRESH_S) -> AccessView:
+    def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:
         """Returns the topology in a form that answers who may send to whom.
 
         It is cached. After `max_age` seconds its version is compared with Redis, and it is fetched

@@ -16,13 +16,13 @@ from threading import Lock
 from typing import Any, Final, NamedTuple
 
 from coordq.errors import UnrecognizedData
-from coordq.fleet.agents import stats as counting
+from coordq.fleet.agents import stats as agent_stats
 from coordq.fleet.agents.agent_profile import AgentProfile, Persona, read_profile
 from coordq.fleet.agents.hosting import AgentHosting, read_hosting, unregistered_profile
 from coordq.fleet.agents.registry import AgentRecord, ExternalAgent, RegistryDelta, StandIn
 from coordq.json_fields import JSONFields
 
-FRESH_S: Final = 2.0
+MAX_AGE_S: Final = 2.0
 """Infos of workers are read again after this time, since they do not change more often."""
 SERVING, OUTSIDE, AWAY = "hosted", "external", "offline"
 STATES: Final = (SERVING, OUTSIDE, AWAY)
@@ -78,12 +78,12 @@ class AgentView(JSONFields):
     @property
     def mean_ms(self) -> float | None:
         """The mean duration of a run; None before the first."""
-        return counting.mean_ms(self.worked_ms, self.succeeded + self.failed)
+        return agent_stats.mean_ms(self.worked_ms, self.succeeded + self.failed)
 
     @property
     def success_percent(self) -> float | None:
         """The success rate in percent; None before the first run."""
-        return counting.success_percent(self.succeeded, self.failed)
+        return agent_stats.success_percent(self.succeeded, self.failed)
 
     def to_json(self) -> dict[str, Any]:
         """The fields, with the load rounded."""
@@ -205,7 +205,7 @@ class Directory:
 
     def is_stale(self, now_s: float) -> bool:
         """Whether the infos of workers should be read again; now_s: a monotonic clock."""
-        return now_s - self._live_since_s >= FRESH_S
+        return now_s - self._live_since_s >= MAX_AGE_S
 
     def apply(self, delta: RegistryDelta, now_s: float) -> None:
         """Apply changes of the registry; changes that arrive late are ignored."""

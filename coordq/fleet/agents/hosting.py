@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordq.fleet.agents import stats as counting
+from coordq.fleet.agents import stats as agent_stats
 from coordq.fleet.agents.agent_profile import AgentProfile
 from coordq.json_fields import parse_object
 
@@ -30,14 +30,14 @@ def read_hosting(infos: Iterable[bytes]) -> dict[str, AgentHosting]:
     """The hosting of all agents; infos that cannot be read are left out."""
     live: dict[str, AgentHosting] = {}
     for info in map(parse_object, infos):
-        counts = counting.counts(info)
+        counts = agent_stats.counts(info)
         accepts_work, worker = info.get("state") != "draining", str(info.get("worker"))
         slots, busy = (
-            counting.whole_or_zero(info.get("slots")),
-            counting.whole_or_zero(info.get("running")),
+            agent_stats.whole_or_zero(info.get("slots")),
+            agent_stats.whole_or_zero(info.get("running")),
         )
         zone = info.get("zone") or info.get("host")
-        for name, profile in counting.agent_infos(info).items():
+        for name, profile in agent_stats.agent_infos(info).items():
             one = live.get(name)
             if one is None:
                 one = live[name] = AgentHosting(profile)

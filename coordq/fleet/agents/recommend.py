@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
-from coordq.confidence import wilson_interval
+from coordq.confidence_interval import wilson_interval
 from coordq.durations import format_duration
 from coordq.fleet.agents.directory import AgentView
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 UNKNOWN_SPEED: Final = 0.5
 HALF_OPEN_FACTOR: Final = 0.5

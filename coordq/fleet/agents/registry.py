@@ -198,10 +198,16 @@ def _parse_values(flat: Sequence[Any], parse: Any) -> Iterator[tuple[str, Any]]:
 def _read_record(text: bytes | None) -> AgentRecord | None:
     """None when there is no entry, or coordq did not write it."""
     try:
-        head, base, said = (text or b"").split(b"\n")
-        version, revision, born, changed, kind = head.split(b" ")
+        head, base, override_json = (text or b"").split(b"\n")
+        version, revision, created, changed, kind = head.split(b" ")
         return AgentRecord(
-            int(version), int(revision), int(born), int(changed), kind == b"w", base, said
+            int(version),
+            int(revision),
+            int(created),
+            int(changed),
+            kind == b"w",
+            base,
+            override_json,
         )
     except ValueError:
         return None

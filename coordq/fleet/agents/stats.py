@@ -13,8 +13,6 @@ from coordq.engine.call import Call
 from coordq.json_fields import JSONFields, parse_object
 from coordq.number_validation import is_number, is_whole
 
-OTHER_AGENTS: Final = "*"
-"""The name under which a worker with very many agents counts the rest of them."""
 COUNTS: Final = ("succeeded", "failed", "worked_ms", "running")
 _AGENTS_MAX: Final = 1000
 """Agents that are read per worker."""
@@ -107,13 +105,7 @@ def _summary(name: str, total: _Totals, recent: Any) -> AgentStats:
         stats = RecentAgentStats(
             rate, _number(recent.get("success_percent")), _number(recent.get("mean_ms"))
         )
-    return AgentStats(
-        name,
-        tuple(sorted(total.roles)),
-        total.workers,
-        **total.counts,
-        recent=stats,
-    )
+    return AgentStats(name, tuple(sorted(total.roles)), total.workers, **total.counts, recent=stats)
 
 
 # -- reading the info of a worker ------------------------------------------------------------------

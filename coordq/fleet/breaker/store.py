@@ -10,7 +10,7 @@ from coordq.errors import InvalidBreaker, InvalidOption
 from coordq.fleet.breaker.thresholds import Thresholds, check_subject, read_thresholds
 from coordq.ids import new_id
 from coordq.number_validation import is_whole
-from coordq.sentence_parts import one_line
+from coordq.wording import one_line
 
 STATES: Final = ("closed", "open", "half-open")
 OVERRIDES: Final = ("open", "closed", "reset")

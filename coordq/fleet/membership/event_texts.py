@@ -11,7 +11,7 @@ from coordq.fleet.membership.member_list import Member, WorkerHealth, WorkerInfo
 from coordq.fleet.membership.observation_gap import ObservationGap
 from coordq.fleet.membership.tracked_workers import TrackedWorker
 from coordq.quorum import QuorumStatus
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 SINGLE_EVENTS_MAX = 20
 """When more workers than this join or leave at once, one event reports them together."""

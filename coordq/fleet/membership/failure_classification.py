@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from coordq.durations import format_duration
-from coordq.sentence_parts import join_names, pluralize
+from coordq.wording import join_names, pluralize
 
 PARTITION_WORKERS_MIN: Final = 2
 """Workers that make a partition, at least."""
@@ -33,7 +33,7 @@ class SilentWorker:
 
     name: str
     zone: str
-    heard_ms: int
+    last_seen_ms: int
     silence_ms: float
     beat_ms: float
     phi: float
@@ -86,7 +86,7 @@ def _judge(
     zone: str, in_zone: Sequence[SilentWorker], alive_by_zone: Mapping[str, int], own_zone: str
 ) -> list[FailureClassification]:
     dead = [worker for worker in in_zone if worker.dead]
-    first = min(dead, key=lambda worker: worker.heard_ms)
+    first = min(dead, key=lambda worker: worker.last_seen_ms)
     together = [worker for worker in in_zone if _same_moment(first, worker)]
     zone_size = alive_by_zone.get(zone, 0) + len(in_zone)
     if (
@@ -108,7 +108,7 @@ def _judge(
 
 
 def _same_moment(first: SilentWorker, other: SilentWorker) -> bool:
-    apart_ms = abs(first.heard_ms - other.heard_ms)
+    apart_ms = abs(first.last_seen_ms - other.last_seen_ms)
     return apart_ms <= TOGETHER_BEATS * max(first.beat_ms, other.beat_ms)
 
 
@@ -150,7 +150,7 @@ def _follower(worker: SilentWorker) -> FailureClassification:
 def _partition(
     zone: str, cut_off: Sequence[SilentWorker], zone_size: int, alive_by_zone: Mapping[str, int]
 ) -> FailureClassification:
-    heard = [worker.heard_ms for worker in cut_off]
+    heard = [worker.last_seen_ms for worker in cut_off]
     within = format_duration(max(heard) - min(heard))
     ago = format_duration(min(worker.silence_ms for worker in cut_off))
     names = [worker.name for worker in cut_off]

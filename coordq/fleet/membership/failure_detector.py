@@ -139,7 +139,7 @@ class FailureDetector:
                 worker.judge_from_ms = max(
                     worker.judge_from_ms, now_ms + int(worker.history.beat_ms)
                 )
-            if gap.excuses:
+            if gap.resets_silence:
                 worker.silence_from_ms = now_ms
             if gap.kind == "outage":
                 worker.judge_from_ms = now_ms + worker.member.lease_ms
@@ -150,12 +150,12 @@ class FailureDetector:
         self, snapshot: FleetSnapshot, gap: ObservationGap, found: DetectorResult
     ) -> None:
         new: list[tuple[Member, str]] = []
-        for name, heard_ms in snapshot.beats.items():
+        for name, last_seen_ms in snapshot.beats.items():
             worker = self.workers.members.get(name)
             if worker is None or not worker.member.health.reachable:
-                self._on_unknown_heartbeat(name, heard_ms, snapshot, new, found)
-            elif heard_ms > worker.heard_ms:
-                self._on_heartbeat(worker, heard_ms, snapshot.now_ms, gap, found)
+                self._on_unknown_heartbeat(name, last_seen_ms, snapshot, new, found)
+            elif last_seen_ms > worker.last_seen_ms:
+                self._on_heartbeat(worker, last_seen_ms, snapshot.now_ms, gap, found)
         for name, info in snapshot.worker_infos.items():
             self._update_lost_claims(name, info)
         found.events += event_texts.joined(new, known=len(self.workers.members))
@@ -163,24 +163,24 @@ class FailureDetector:
     def _on_unknown_heartbeat(
         self,
         name: str,
-        heard_ms: int,
+        last_seen_ms: int,
         snapshot: FleetSnapshot,
         new: list[tuple[Member, str]],
         found: DetectorResult,
     ) -> None:
         """Handle a heartbeat of a worker that is no member, or counts as dead or cut off."""
         before = self.workers.members.get(name)
-        if before is not None and heard_ms <= before.heard_ms:
+        if before is not None and last_seen_ms <= before.last_seen_ms:
             return  # its verdict is not stored yet
         info = snapshot.worker_infos.get(name)
         if info is None:
             # a worker that died before anybody watched stays listed for a day; ask for it only once
-            if self._unknown_workers.get(name) != heard_ms:
-                self._unknown_workers[name] = heard_ms
+            if self._unknown_workers.get(name) != last_seen_ms:
+                self._unknown_workers[name] = last_seen_ms
                 found.info_needed.add(name)
             return
         self._unknown_workers.pop(name, None)
-        member = new_member(name, info, now_ms=snapshot.now_ms, last_beat_ms=heard_ms)
+        member = new_member(name, info, now_ms=snapshot.now_ms, last_beat_ms=last_seen_ms)
         if before is not None:
             self._on_rejoin(before, member, info, snapshot.now_ms, found)
             return
@@ -219,14 +219,14 @@ class FailureDetector:
     def _on_heartbeat(
         self,
         worker: TrackedWorker,
-        heard_ms: int,
+        last_seen_ms: int,
         now_ms: int,
         gap: ObservationGap,
         found: DetectorResult,
     ) -> None:
-        silence_ms, worker.heard_ms = heard_ms - worker.heard_ms, heard_ms
+        silence_ms, worker.last_seen_ms = last_seen_ms - worker.last_seen_ms, last_seen_ms
         if gap.kind == "none":
-            worker.history.hear(silence_ms)
+            worker.history.record(silence_ms)
         if worker.member.health is WorkerHealth.SUSPECT:
             began = worker.flap_damper.recover(now_ms)
             self.workers.put(worker, worker.health_while_beating, now_ms)
@@ -301,14 +301,14 @@ class FailureDetector:
         members = [self.workers.members[name] for name in verdict.members]
         health = WorkerHealth.DEAD if verdict.kind == "crash" else WorkerHealth.PARTITIONED
         for worker in members:
-            worker.member = replace(worker.member, last_beat_ms=worker.heard_ms)
+            worker.member = replace(worker.member, last_beat_ms=worker.last_seen_ms)
             self.workers.put(worker, health, now_ms, verb="dead")
         if verdict.kind == "crash":
             found.events.append(event_texts.crashed(verdict))
             return
         partition = self.state.partitions.get(verdict.zone)
         if partition is None:
-            since_ms = min(worker.heard_ms for worker in members)
+            since_ms = min(worker.last_seen_ms for worker in members)
             partition = Partition(verdict.zone, since_ms, missing=set(), lost_claims_before={})
             self.state.partitions[verdict.zone] = partition
             found.new_partitions.append(partition)

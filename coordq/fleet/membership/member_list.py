@@ -225,14 +225,14 @@ def update_members(
     return Call("fleet/update_members", 0, tuple(args), read)
 
 
-def forget_on_shard(shard: int, epoch: int, heard: Mapping[str, int]) -> Call[int]:
+def forget_on_shard(shard: int, epoch: int, last_beats: Mapping[str, int]) -> Call[int]:
     """Delete dead workers from another shard unless it has heard them since. Raises StaleEpoch.
 
     heard: by worker, its last heartbeat in ms. Returns how many were deleted.
     """
     args: list[Argument] = [epoch]
-    for name, heard_ms in heard.items():
-        args += [name, heard_ms]
+    for name, last_seen_ms in last_beats.items():
+        args += [name, last_seen_ms]
     return Call("fleet/forget_on_shard", shard, tuple(args), int)
 
 

@@ -36,18 +36,18 @@ class ObservationGap:
     kind: Literal["none", "pause", "outage", "cut-off"]
     """none: too short to matter. pause: heartbeats may have been missed, but the cause is unclear
     and the time was short."""
-    excuses: bool
+    resets_silence: bool
     """Whether the silence of every worker counts from now on."""
     heard: int = 0
     """How many workers were surely heard in it."""
     doubtful: bool = False
-    """It excuses nobody, but because of heartbeats that may have waited in a buffer: no worker is
+    """It resets nothing, but because of heartbeats that may have waited in a buffer: no worker is
     judged for one more beat."""
     moved: bool = False
     """Whether another server answers than before."""
 
 
-NO_GAP: Final = ObservationGap(0, "none", excuses=False)
+NO_GAP: Final = ObservationGap(0, "none", resets_silence=False)
 
 
 def classify_gap(
@@ -79,7 +79,12 @@ def classify_gap(
     elif ours and not away and ms >= EDGE_MS + CUT_OFF_BEATS * beat_ms:
         kind = "cut-off"
     in_the_middle = any(at_ms < now_ms - EDGE_MS for at_ms in heard)
-    excuses = grace or other_server or ours or not in_the_middle
+    resets_silence = grace or other_server or ours or not in_the_middle
     return ObservationGap(
-        ms, kind, excuses=excuses, heard=surely_heard, moved=other_server, doubtful=not excuses
+        ms,
+        kind,
+        resets_silence=resets_silence,
+        heard=surely_heard,
+        moved=other_server,
+        doubtful=not resets_silence,
     )

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.durations import format_duration
 from coordq.fleet.membership.member_list import Member
-from coordq.sentence_parts import join_names, pluralize
+from coordq.wording import join_names, pluralize
 
 SETTLE_BEATS: Final = 2
 """How many beats after the last return the returned workers have reported their lost claims."""
@@ -118,7 +118,7 @@ class Partition:
 
     def to_json(self) -> dict[str, Any]:
         """The fields as `from_json` reads them."""
-        books = self.counters
+        counters = self.counters
         return {
             "zone": self.zone,
             "since_ms": self.since_ms,
@@ -127,7 +127,9 @@ class Partition:
             "returned_ms": self.returned_ms,
             "lost_claims_before": self.lost_claims_before,
             "crashed": self.crashed,
-            "counters": [books.enqueued, books.succeeded, books.reclaimed] if books else None,
+            "counters": [counters.enqueued, counters.succeeded, counters.reclaimed]
+            if counters
+            else None,
         }
 
     @classmethod

@@ -48,7 +48,7 @@ def get_members() -> Call[FleetData]:
     """Read everything about the workers of the fleet."""
 
     def read(reply: Any) -> FleetData:
-        now_ms, beats, infos, roster, expect, writable, readonly = reply
+        now_ms, beats, infos, stored, expect, writable, readonly = reply
         return FleetData(
             now_ms=now_ms,
             beats=read_beats(beats),
@@ -56,7 +56,7 @@ def get_members() -> Call[FleetData]:
                 infos[at].decode(): read_worker_info(infos[at + 1])
                 for at in range(0, len(infos), 2)
             },
-            member_list=read_members(roster),
+            member_list=read_members(stored),
             policy=FleetPolicy(expect, writable == 1),
             read_only=parse_read_only(readonly),
         )
@@ -116,7 +116,7 @@ class FleetStatus:
             "now_ms": self.now_ms,
             "leader": _leader(self.leader, self.now_ms),
             "supervisors": [
-                {"name": one.name, "heard_ms": one.last_seen_ms, **one.info}
+                {"name": one.name, "last_seen_ms": one.last_seen_ms, **one.info}
                 for one in self.supervisors
             ],
             "workers": [worker.to_json() for worker in self.workers],
@@ -124,7 +124,7 @@ class FleetStatus:
             **self.quorum.to_json(),
             "mode": "writable" if self.read_only is None else "read-only",
             "read_only": None if self.read_only is None else self.read_only.to_json(),
-            "insists_on_writable": self.kept_writable,
+            "kept_writable": self.kept_writable,
             "partitions": [partition.to_json() for partition in self.partitions],
             "groups": list(self.groups),
             "rates": self.rates,
@@ -175,21 +175,21 @@ def _members(data: FleetData) -> list[Member]:
     members = []
     for name in sorted(data.member_list.members.keys() | data.worker_infos.keys()):
         member = data.member_list.members.get(name)
-        heard_ms = data.beats.get(name)
+        last_seen_ms = data.beats.get(name)
         info = data.worker_infos.get(name)
         given_up = member is not None and not member.health.reachable
-        back = given_up and info is not None and heard_ms is not None
-        if member is not None and not back and (heard_ms is not None or given_up):
+        back = given_up and info is not None and last_seen_ms is not None
+        if member is not None and not back and (last_seen_ms is not None or given_up):
             members.append(member)
-        elif info is not None and heard_ms is not None:
-            members.append(new_member(name, info, now_ms=data.now_ms, last_beat_ms=heard_ms))
+        elif info is not None and last_seen_ms is not None:
+            members.append(new_member(name, info, now_ms=data.now_ms, last_beat_ms=last_seen_ms))
     return members
 
 
 def _with_health(member: Member, data: FleetData, *, led: bool) -> TrackedWorker:
     """A worker with its last heartbeat; without a leader it is judged here."""
     one = TrackedWorker(member)
-    one.heard_ms = data.beats.get(member.name, member.last_beat_ms)
+    one.last_seen_ms = data.beats.get(member.name, member.last_beat_ms)
     if not led and member.health.reachable:
         suspect_ms, dead_ms = one.limits
         silence_ms = one.silence_ms(data.now_ms)

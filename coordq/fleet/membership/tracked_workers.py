@@ -14,11 +14,18 @@ from coordq.phi_accrual import FlapDamper, HeartbeatHistory
 class TrackedWorker:
     """A worker with its heartbeat history."""
 
-    __slots__ = ("flap_damper", "heard_ms", "history", "judge_from_ms", "member", "silence_from_ms")
+    __slots__ = (
+        "flap_damper",
+        "history",
+        "judge_from_ms",
+        "last_seen_ms",
+        "member",
+        "silence_from_ms",
+    )
 
     def __init__(self, member: Member) -> None:
         self.member = member
-        self.heard_ms = member.last_beat_ms
+        self.last_seen_ms = member.last_beat_ms
         """Its last heartbeat."""
         self.silence_from_ms = 0
         """Silence before this moment does not count."""
@@ -31,7 +38,7 @@ class TrackedWorker:
 
     def silence_ms(self, now_ms: int) -> int:
         """How long it has been silent, apart from the time in which nobody could be heard."""
-        return now_ms - max(self.heard_ms, self.silence_from_ms)
+        return now_ms - max(self.last_seen_ms, self.silence_from_ms)
 
     @property
     def limits(self) -> tuple[float, float]:
@@ -61,7 +68,7 @@ class TrackedWorker:
         return SilentWorker(
             name=self.member.name,
             zone=self.member.zone,
-            heard_ms=self.heard_ms,
+            last_seen_ms=self.last_seen_ms,
             silence_ms=silence_ms,
             beat_ms=self.history.beat_ms,
             phi=self.history.phi(silence_ms),

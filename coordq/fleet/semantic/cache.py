@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.confidence import wilson_interval
+from coordq.confidence_interval import wilson_interval
 from coordq.errors import InvalidOption
 from coordq.fleet.semantic.decision import RouteDecision
 from coordq.json_fields import JSONFields
@@ -252,8 +252,7 @@ def _share(part: int, whole: int) -> float | None:
 def _check(option: str, value: Any, low: int, high: int) -> None:
     if not is_whole(value, low, high):
         raise InvalidOption(
-            f"{option}={value!r}: use a whole number from {low} to {high}.",
-            option=option,
+            f"{option}={value!r}: use a whole number from {low} to {high}.", option=option
         )
 
 

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Final
 
-from coordq.confidence import wilson_interval
+from coordq.confidence_interval import wilson_interval
 from coordq.errors import InvalidOption
 from coordq.fleet.semantic.evaluation_set import LabelledText
 from coordq.fleet.semantic.router import SemanticRouter
 from coordq.json_fields import JSONFields
 from coordq.number_validation import is_number
-from coordq.similarity import guards as guarding
+from coordq.similarity import guards as similarity_guards
 from coordq.similarity.embedder import Embedding, choose, embedded
 from coordq.similarity.vector_matrix import VectorMatrix
 
@@ -77,7 +77,7 @@ def similarity_for(
     pairs: Iterable[tuple[str, str, bool]],
     *,
     embedder: Embedding = None,
-    guards: Iterable[str] = guarding.ALL,
+    guards: Iterable[str] = similarity_guards.ALL,
     false_rate: float = FALSE_RATE,
 ) -> Calibration:
     """How similar two texts must be to share a route, see `RouteCacheOptions.similarity`.
@@ -85,7 +85,7 @@ def similarity_for(
     pairs: two texts, and whether they belong to the same route. Pairs that a guard separates are
     never accepted. Raises InvalidOption.
     """
-    target, names = _check_rate(false_rate), guarding.check_guards(guards)
+    target, names = _check_rate(false_rate), similarity_guards.check_guards(guards)
     labelled = list(pairs)
     if len(labelled) > PAIRS_MAX:
         raise InvalidOption(
@@ -94,12 +94,12 @@ def similarity_for(
     texts = list(dict.fromkeys(text for one, other, _ in labelled for text in (one, other)))
     similarities = _similarities(texts, embedder)
     places = {text: place for place, text in enumerate(texts)}
-    signatures = [guarding.signature(text, names) for text in texts]
+    signatures = [similarity_guards.signature(text, names) for text in texts]
     scored: list[Scored] = []
     for one, other, same in labelled:
         first, second = places[one], places[other]
         score = float(similarities[first][second])
-        if score >= _SIMILARITY_MIN and not guarding.differs(
+        if score >= _SIMILARITY_MIN and not similarity_guards.differs(
             signatures[first], signatures[second], names
         ):
             scored.append((score, same))

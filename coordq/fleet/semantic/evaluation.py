@@ -1,4 +1,4 @@
-"""Evaluates a router on labelled texts, and its cache on a stream of them."""
+"""Evaluates a router on labelled texts."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class RouterEvaluation(JSONFields):
         return self.wrong / self.taken if self.taken else 0.0
 
 
-def judge(router: SemanticRouter, texts: Iterable[LabelledText]) -> RouterEvaluation:
+def evaluate_router(router: SemanticRouter, texts: Iterable[LabelledText]) -> RouterEvaluation:
     """Route labelled texts, and compare with the labels."""
     total: Counter[str] = Counter()
     right: Counter[str] = Counter()
@@ -78,74 +78,6 @@ def judge(router: SemanticRouter, texts: Iterable[LabelledText]) -> RouterEvalua
         among_three=close / belong if belong else 0.0,
         by_kind={kind: right[kind] / total[kind] for kind in KINDS if total[kind]},
         misses=tuple(misses),
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class CacheEvaluation:
-    """Results of a cache for a stream of texts."""
-
-    texts: int
-    new: int
-    """Texts that occurred for the first time."""
-    new_hits: int
-    """Those of them that were routed like a similar text."""
-    reworded: int
-    """New wordings of earlier requests."""
-    reworded_hits: int
-    """Those of them that were routed like a similar text."""
-    hits: int
-    """Texts whose decision came from the cache."""
-    similar: int
-    """Those of them with the decision for a similar text."""
-    false: int
-    """Hits for similar texts with another route than without the cache; each was compared."""
-    mislabelled: int
-    """Hits for similar texts with a route other than the label, also by mistakes of the router."""
-
-    @property
-    def hit_rate(self) -> float:
-        """The share of hits."""
-        return self.hits / self.texts if self.texts else 0.0
-
-    @property
-    def new_hit_rate(self) -> float:
-        """The share of hits among new texts."""
-        return self.new_hits / self.new if self.new else 0.0
-
-    @property
-    def reworded_hit_rate(self) -> float:
-        """The share of hits among new wordings: how well the cache recognizes paraphrases."""
-        return self.reworded_hits / self.reworded if self.reworded else 0.0
-
-    @property
-    def false_rate(self) -> float:
-        """The share of wrong ones among the hits for similar texts."""
-        return self.false / self.similar if self.similar else 0.0
-
-
-def judge_stream(router: SemanticRouter, texts: Iterable[LabelledText]) -> CacheEvaluation:
-    """Route a stream of texts, and compare each hit for a similar text with a new decision."""
-    seen: set[str] = set()
-    requests: set[int] = set()
-    counts: Counter[str] = Counter()
-    for one in texts:
-        new, again = one.text not in seen, one.request in requests
-        seen.add(one.text)
-        requests.add(one.request)
-        decision = router.route(one.text)
-        counts["texts"] += 1
-        counts["reworded"] += new and again
-        counts["hits"] += decision.cached != "no"
-        if decision.cached == "similar":
-            counts["similar"] += 1
-            counts["new_hits"] += new
-            counts["reworded_hits"] += new and again
-            counts["false"] += decision.route != router.route(one.text, fresh=True).route
-            counts["mislabelled"] += matched_route(decision) != one.route
-    names = ("texts", "new_hits", "reworded", "reworded_hits", "hits", "similar", "false")
-    return CacheEvaluation(
-        new=len(seen), mislabelled=counts["mislabelled"], **{name: counts[name] for name in names}
     )
 
 

@@ -10,31 +10,24 @@ The files are YAML, JSON or TOML. They may contain what a file of routes does (s
     hard:                       # the same, but their words suggest another route
       billing: [you keep taking money from my card]
     unmatched: [sing me a song] # texts without a route
-
-Two sets are part of the package: `labelled.yaml`, by which thresholds, weights and guards were
-chosen, and `heldout.yaml`, by which nothing was chosen, for measurements.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from importlib.resources import files
 from itertools import combinations
 from pathlib import Path
-from random import Random
 from typing import Any, Final
 
 from coordq.errors import InvalidRoutes
 from coordq.fleet.semantic.routes import TEXT_MAX
 from coordq.fleet.semantic.routes_file import RoutesFile, file_of, read_table, refuse
-from coordq.sentence_parts import join_names
 from coordq.suggestions import did_you_mean
+from coordq.wording import join_names
 
 REQUESTS, HARD, UNMATCHED = "requests", "hard", "unmatched"
 KINDS: Final = (REQUESTS, HARD, UNMATCHED)
-_PREFIXES: Final = ("", "please: ", "hi, ", "Hello, ", "quick one: ", "as said before, ")
-_SUFFIXES: Final = ("", "!", " thanks", ", please", " - thank you", "?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,46 +54,6 @@ class LabelledSet:
         """All pairs of texts, and whether they belong to the same route."""
         for one, other in combinations(self.texts, 2):
             yield one.text, other.text, one.route == other.route
-
-    def stream(self, length: int, seed: int = 0) -> Iterator[LabelledText]:
-        """A random stream of requests: a few are frequent, each time in one of their wordings.
-
-        Requests are drawn by Zipf's law (the k-th has `1/k` of the frequency of the first),
-        wordings uniformly, and most are varied by greetings, thanks or punctuation. The same seed
-        gives the same stream.
-        """
-        rng = Random(seed)
-        asked: dict[int, list[LabelledText]] = {}
-        for one in self.texts:
-            if one.kind == REQUESTS:
-                asked.setdefault(one.request, []).append(one)
-        requests = list(asked.values())
-        rng.shuffle(requests)
-        often = [1 / rank for rank in range(1, len(requests) + 1)]
-        for wordings in rng.choices(requests, often, k=length):
-            one = rng.choice(wordings)
-            text = rng.choice(_PREFIXES) + one.text.rstrip(".?!") + rng.choice(_SUFFIXES)
-            yield LabelledText(text, one.route, one.kind, one.request)
-
-    def wordings(self, seed: int = 0) -> Iterator[LabelledText]:
-        """Each wording of each request once, in random order."""
-        once = [one for one in self.texts if one.kind == REQUESTS]
-        Random(seed).shuffle(once)
-        yield from once
-
-
-def shipped() -> LabelledSet:
-    """The set by which coordq was tuned: 375 texts, 25 routes."""
-    return read_labelled(_package_file("labelled.yaml"))
-
-
-def held_out() -> LabelledSet:
-    """The set for measurements: 237 texts for the same 25 routes."""
-    return LabelledSet(read_labelled(_package_file("heldout.yaml")).texts, shipped().file)
-
-
-def _package_file(name: str) -> Path:
-    return Path(str(files("coordq.fleet.semantic") / name))
 
 
 def read_labelled(path: Path) -> LabelledSet:

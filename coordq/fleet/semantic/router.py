@@ -11,13 +11,7 @@ from coordq.errors import InvalidOption
 from coordq.fleet.semantic.cache import RouteCache, RouteCacheOptions, RouteCacheStats
 from coordq.fleet.semantic.decision import RouteCandidate, RouteDecision, Rule
 from coordq.fleet.semantic.index import Index
-from coordq.fleet.semantic.routes import (
-    Route,
-    Routes,
-    check_text,
-    check_threshold,
-    checked,
-)
+from coordq.fleet.semantic.routes import Route, Routes, check_text, check_threshold, checked
 from coordq.names import check_name
 from coordq.number_validation import is_whole
 from coordq.similarity.embedder import Embedding, choose, embedded
@@ -102,12 +96,7 @@ class SemanticRouter:
             return len(rest) < len(self._routes) and self._replace(rest, self.version + 1)
 
     def route(
-        self,
-        text: str,
-        *,
-        top: int = 1,
-        among: Collection[str] | None = None,
-        fresh: bool = False,
+        self, text: str, *, top: int = 1, among: Collection[str] | None = None, fresh: bool = False
     ) -> RouteDecision:
         """Find the route for a text.
 

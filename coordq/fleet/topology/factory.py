@@ -42,16 +42,10 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> To
     Raises InvalidTopology and InvalidName; `check` validates the graph.
     """
     if kind not in (*KINDS, AUTO):
-        raise invalid_topology(
-            "kind",
-            f"kind={kind!r}: use one of {', '.join((*KINDS, AUTO))}.",
-        )
+        raise invalid_topology("kind", f"kind={kind!r}: use one of {', '.join((*KINDS, AUTO))}.")
     _check_options(kind, given)
     if isinstance(members, str) or not isinstance(members, Iterable):
-        raise invalid_topology(
-            "form",
-            f"members={members!r}: give a list of names of agents.",
-        )
+        raise invalid_topology("form", f"members={members!r}: give a list of names of agents.")
     named_members = [check_name("agent", one) for one in members]
     if kind == AUTO:
         return _adaptive(named_members, given)

@@ -10,7 +10,7 @@ from coordq.errors import Conflict, UnrecognizedData
 from coordq.fleet.topology.topology import Topology, load_topology
 from coordq.ids import new_id
 from coordq.json_fields import JSONFields
-from coordq.sentence_parts import one_line
+from coordq.wording import one_line
 
 HISTORY_MAX: Final = 32
 """Versions that are kept; lua/topology/set.lua removes older ones."""

@@ -89,14 +89,14 @@ class Topology:
 
     def to_json(self) -> dict[str, Any]:
         """The fields without defaults; `read_topology` reads them."""
-        said: dict[str, Any] = {}
+        shown_fields: dict[str, Any] = {}
         for one in fields(self):
             value = getattr(self, one.name)
             if one.name in {"kind", "members"} or value != one.default:
-                said[one.name] = (
+                shown_fields[one.name] = (
                     value.to_json() if isinstance(value, AdaptiveRules) else _plain(value)
                 )
-        return said
+        return shown_fields
 
     def to_text(self) -> str:
         """The text that Redis stores."""
@@ -135,8 +135,7 @@ def read_topology(facts: object) -> Topology:
             )
     if facts.get("kind") not in KINDS:
         raise invalid_topology(
-            "kind",
-            f"kind={facts.get('kind')!r}: use one of {', '.join(KINDS)}.",
+            "kind", f"kind={facts.get('kind')!r}: use one of {', '.join(KINDS)}."
         )
     return Topology(
         kind=facts["kind"],
@@ -169,10 +168,7 @@ def invalid_topology(rule: str, words: str, *agents: str) -> InvalidTopology:
 
 def _names(field: str, given: object) -> tuple[str, ...]:
     if isinstance(given, str) or not isinstance(given, list | tuple | set | frozenset):
-        raise invalid_topology(
-            "form",
-            f"{field}={given!r}: give a list of names of agents.",
-        )
+        raise invalid_topology("form", f"{field}={given!r}: give a list of names of agents.")
     if len(given) > MEMBERS_MAX:
         raise invalid_topology(
             "size", f"{field}: {len(given):,} agents are too many; up to {MEMBERS_MAX:,}."
@@ -190,8 +186,7 @@ def _pairs(field: str, given: object) -> tuple[Pair, ...]:
         given = list(given.items())
     if isinstance(given, str) or not isinstance(given, list | tuple):
         raise invalid_topology(
-            "form",
-            f"{field}={given!r}: give pairs of names, such as [('a', 'b')].",
+            "form", f"{field}={given!r}: give pairs of names, such as [('a', 'b')]."
         )
     if len(given) > LINKS_MAX:
         raise invalid_topology(
@@ -209,8 +204,7 @@ def _pair(field: str, given: object) -> Pair:
 def _groups(given: object) -> tuple[tuple[str, ...], ...]:
     if isinstance(given, str) or not isinstance(given, list | tuple):
         raise invalid_topology(
-            "form",
-            f"groups={given!r}: give lists of names, one for each group.",
+            "form", f"groups={given!r}: give lists of names, one for each group."
         )
     return tuple(_names("groups", group) for group in given)
 
@@ -224,8 +218,7 @@ def _flag(field: str, given: object) -> bool:
 def _number(field: str, given: object) -> int:
     if not is_whole(given, 0, MEMBERS_MAX):
         raise invalid_topology(
-            "form",
-            f"{field}={given!r}: give a whole number up to {MEMBERS_MAX:,}, 0: any.",
+            "form", f"{field}={given!r}: give a whole number up to {MEMBERS_MAX:,}, 0: any."
         )
     return given
 

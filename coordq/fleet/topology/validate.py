@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from coordq.errors import InvalidTopology
 from coordq.fleet.topology.topology import MEMBERS_MAX, Topology
 from coordq.json_fields import JSONFields
-from coordq.sentence_parts import join_names
+from coordq.wording import join_names
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -191,8 +191,10 @@ def _cycle(graph: nx.Graph[str] | nx.DiGraph[str], words: str) -> Iterator[Probl
     except nx.NetworkXNoCycle:
         return
     path = [edge[0] for edge in edges]
-    said = " - ".join([*path[:NAMED_MAX], "..."] if len(path) > NAMED_MAX else [*path, path[0]])
-    yield Problem("cycle", words.format(said), tuple(path))
+    cycle_text = " - ".join(
+        [*path[:NAMED_MAX], "..."] if len(path) > NAMED_MAX else [*path, path[0]]
+    )
+    yield Problem("cycle", words.format(cycle_text), tuple(path))
 
 
 def _degrees(topology: Topology) -> Iterator[Problem]:

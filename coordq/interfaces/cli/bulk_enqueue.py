@@ -25,7 +25,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.option_mapping import from_file
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import format_number, printable
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.client.client import Client

@@ -42,8 +42,7 @@ SECTIONS: Final[Sections] = {
         ),
         "queue": CommandSpec("tasks.queue", "Show, pause, configure and purge queues."),
         "limit": CommandSpec(
-            "tasks.limit",
-            "Limit how often tasks start, how many run at once, and what they spend.",
+            "tasks.limit", "Limit how often tasks start, how many run at once, and what they spend."
         ),
         "tenant": CommandSpec("tasks.tenant", "Show tenants, and set their shares of the queues."),
         "dead-letter": CommandSpec(
@@ -74,7 +73,7 @@ SECTIONS: Final[Sections] = {
     "Coordination between agents": {
         "advise": CommandSpec(
             "agents.advise", "Recommend a consensus strategy for a number of agents."
-        ),
+        )
     },
     "Tools": {
         "init": CommandSpec("system.init_completion_version", "Create a project with workers."),

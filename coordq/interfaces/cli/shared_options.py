@@ -15,7 +15,7 @@ from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import Function, GlobalOptions
 from coordq.interfaces.cli.param_types import DESCRIPTORS, DURATION
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 AT_ONCE_MAX: Final = 10_000
 """Dead letters that one command changes at most."""
@@ -40,7 +40,7 @@ process_options = option_group(
     option("--health-port", "Port for /healthz; 0: any free port.", type=click.IntRange(0, 65535)),
     option("--health-host", default="127.0.0.1"),
     log_options,
-    option("--tether", type=DESCRIPTORS, default=(), hidden=True, allow_from_autoenv=False),
+    option("--spawner-fds", type=DESCRIPTORS, default=(), hidden=True, allow_from_autoenv=False),
 )
 """Options of workers and supervisors."""
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq import clock
 from coordq.interfaces.views.table import Column, on_terminal, print_table, print_text
 from coordq.interfaces.views.text_format import printable
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from rich.progress import Progress

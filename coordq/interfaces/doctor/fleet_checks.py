@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.durations import format_duration
 from coordq.interfaces.doctor.finding import DoctorFinding, Grade, finding
 from coordq.interfaces.views.text_format import one_line
-from coordq.sentence_parts import join_names, pluralize
+from coordq.wording import join_names, pluralize
 
 if TYPE_CHECKING:
     from coordq.client.client import Client

@@ -12,7 +12,7 @@ from coordq.errors import CoordqError
 from coordq.interfaces.doctor import fleet_checks
 from coordq.interfaces.doctor.finding import DoctorFinding, Grade, finding
 from coordq.interfaces.views.text_format import format_number, format_size
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.client.client import Client

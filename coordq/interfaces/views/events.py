@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.durations import format_duration
 from coordq.interfaces.views.text_format import one_line
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.work.events import Event

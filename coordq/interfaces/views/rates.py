@@ -70,7 +70,7 @@ def rate_lines(rates: Mapping[str, Any]) -> list[str]:
         percent_text(rates.get(f"{name}_percent")) for name in ("worked", "overhead")
     )
     return [
-        f"last minute: {moved}, {rate_text(_number(rates, 'lapsed_s'))} leases expired",
+        f"last minute: {moved}, {rate_text(_number(rates, 'reclaimed_s'))} leases expired",
         f"{busy} of {slots} slots busy, {worked} at work, overhead {overhead}",
         f"wait {_percentiles(rates.get('wait_ms'))}; run {_percentiles(rates.get('run_ms'))}",
     ]

@@ -20,7 +20,7 @@ from coordq.interfaces.views.text_format import (
     one_line,
 )
 from coordq.progress import read_progress
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.work.audit.checks import AuditFinding
@@ -168,7 +168,7 @@ def queue_rows(queues: Iterable[Queue]) -> list[Row]:
             format_number(queue.succeeded),
             Cell(format_number(queue.failed), "red" if queue.failed else ""),
             format_number(queue.retried),
-            format_number(queue.lapsed),
+            format_number(queue.reclaimed),
             format_size(queue.bytes),
             _queue_settings(queue),
         )
@@ -198,7 +198,7 @@ QUEUE_COUNTERS: Final[dict[str, Callable[[Queue], int]]] = {
     "failed": lambda queue: queue.failed,
     "cancelled": lambda queue: queue.cancelled,
     "retried": lambda queue: queue.retried,
-    "leases expired": lambda queue: queue.lapsed,
+    "leases expired": lambda queue: queue.reclaimed,
 }
 
 

@@ -17,7 +17,7 @@ from coordq.interfaces.views.table import (
     print_text,
 )
 from coordq.interfaces.views.text_format import format_number, format_time, one_line
-from coordq.sentence_parts import join_names, pluralize
+from coordq.wording import join_names, pluralize
 
 if TYPE_CHECKING:
     from coordq.fleet.topology.diff import TopologyDiff

@@ -96,7 +96,10 @@ class ChildMain:
         self._watch_signals()
         settings = self._settings
         self._engine = await open_async_engine(
-            settings.url, namespace=settings.namespace, patience_s=None, name=f"coordq:{self._name}"
+            settings.url,
+            namespace=settings.namespace,
+            redis_timeout_s=None,
+            name=f"coordq:{self._name}",
         )
         try:
             await self._set_up(self._engine)

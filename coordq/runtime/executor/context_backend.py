@@ -22,12 +22,11 @@ from coordq.errors import CoordqError, StaleClaim
 from coordq.ids import child_id
 from coordq.runtime.executor.input_loader import read_records
 from coordq.work import checkpoints
-from coordq.work.flow.checked_tasks import CheckedTaskBuilder
 from coordq.work.flow.plan import Edge, PlannedStep
 from coordq.work.flow.resolve_inputs import resolve_outcomes
 from coordq.work.flow.result_refs import ParentOutcome
-from coordq.work.flow.store import add_dependent_task
-from coordq.work.flow.store import add_tasks as grow
+from coordq.work.flow.store import add_dependent_task, add_tasks
+from coordq.work.flow.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import to_seconds
@@ -90,7 +89,7 @@ class ContextBackend:
     ) -> None:
         """Add planned tasks and edges to the claim's flow. If the claim is lost, stop the run."""
         try:
-            for call in grow(claim.spec.flow, steps, edges, added_by=claim.key):
+            for call in add_tasks(claim.spec.flow, steps, edges, added_by=claim.key):
                 await self._engine.run(call)
         except StaleClaim:
             await self._lost(claim)

@@ -10,7 +10,7 @@ from coordq.client.client import Client
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.sync_engine import Engine
 
-PATIENCE_S: Final = 10.0
+REDIS_TIMEOUT_S: Final = 10.0
 """After so long without Redis a handler gets an error; the worker itself waits for ever."""
 
 
@@ -31,7 +31,9 @@ class ContextClients:
     def _get_async(self) -> AsyncClient:
         if self._async is None:
             known = self._engine
-            engine = AsyncEngine(known.address, patience_s=PATIENCE_S, name="coordq:handler")
+            engine = AsyncEngine(
+                known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler"
+            )
             engine.shards = known.shards  # as agreed on when the worker connected
             self._async = AsyncClient(engine)
         return self._async
@@ -39,7 +41,7 @@ class ContextClients:
     def _get_sync(self) -> Client:
         if self._sync is None:
             known = self._engine
-            engine = Engine(known.address, patience_s=PATIENCE_S, name="coordq:handler")
+            engine = Engine(known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler")
             engine.shards = known.shards
             self._sync = Client(engine)
         return self._sync

@@ -373,7 +373,7 @@ class Executor:
         return outcomes.suspended(run.claim, wait)
 
     def _judge(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
-        return outcomes.judge(run.claim, run.handler, error, reason=reason, chance=self._chance)
+        return outcomes.of_error(run.claim, run.handler, error, reason=reason, chance=self._chance)
 
     async def _call_end_hooks(self, run: Execution, outcome: TaskOutcome) -> TaskOutcome:
         """Call the hooks for an outcome that is about to be reported."""

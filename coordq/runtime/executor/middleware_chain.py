@@ -13,7 +13,7 @@ from coordq.runtime.executor.execution import Execution
 from coordq.runtime.executor.thread_pool import ThreadPool
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.control_exceptions import ControlException
-from coordq.work.handlers.dependencies import DependencyContainer
+from coordq.work.handlers.injection import DependencyContainer
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler

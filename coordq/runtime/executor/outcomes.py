@@ -113,7 +113,7 @@ def failed(claim: Claim, error: BaseException, reason: str) -> TaskOutcome:
     return TaskOutcome("failed", claim.id, claim.fence, error_body(error, reason))
 
 
-def judge(
+def of_error(
     claim: Claim,
     handler: Handler,
     error: BaseException,
@@ -131,8 +131,8 @@ def judge(
         return failed(claim, error, final)
     if isinstance(error, Retry):
         reason = f"exception: {error.reason}" if error.reason else "exception"
-    hopeless = not isinstance(error, ControlException) and not handler.may_retry(error)
-    if hopeless or claim.attempt >= attempts_of(claim, handler):
+    permanent = not isinstance(error, ControlException) and not handler.may_retry(error)
+    if permanent or claim.attempt >= attempts_of(claim, handler):
         return failed(claim, error, reason)
     after = error.after if isinstance(error, Retry) else None
     if after is None:

@@ -44,11 +44,7 @@ async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> Non
     if saved_result(claim) is None:
         await ctx.checkpoint({MARK: body.decode()})
     key = f"{TASK}-{hashlib.sha256(body).hexdigest()[:16]}"
-    question = {
-        "task": ctx.name,
-        "args": json.loads(claim.args),
-        "result": json.loads(body),
-    }
+    question = {"task": ctx.name, "args": json.loads(claim.args), "result": json.loads(body)}
     task_id = await ctx.spawn(TASK, question, key=key, role=role)
     good, note = _verdict(await ctx.wait_for(task_id, key=key))
     if good:

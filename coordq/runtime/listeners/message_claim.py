@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener
 
 _SPECS: Final = 1024
-_BADNESS: Final = "adrn"
+_VERDICTS_BY_SEVERITY: Final = "adrn"
 """The verdicts, the worst last: acknowledged, dead letter, released, to be retried."""
 
 
@@ -42,7 +42,9 @@ class ReceivedEntryState:
     def add_verdict(self, verdict: str, *, delay_ms: int = 0, reason: str = "") -> bool:
         """Add the verdict on one message; true if it was the last. The worst verdict counts."""
         self.left -= 1
-        if verdict != self.verdict and _BADNESS.index(verdict) > _BADNESS.index(self.verdict):
+        if verdict != self.verdict and _VERDICTS_BY_SEVERITY.index(
+            verdict
+        ) > _VERDICTS_BY_SEVERITY.index(self.verdict):
             self.verdict, self.delay_ms, self.reason = verdict, delay_ms, reason
         return self.left == 0
 

@@ -293,10 +293,10 @@ def _reason(outcome: TaskOutcome) -> str:
     """The reason of an outcome on one line: `<reason>: <type>: <message>`."""
     try:
         error: Mapping[str, Any] = json.loads(outcome.body)
-        said = f"{error['reason']}: {error['type']}: {error['message']}"
+        summary = f"{error['reason']}: {error['type']}: {error['message']}"
     except (ValueError, KeyError, TypeError):
-        said = outcome.kind
-    return " ".join(said.split())[:REASON_MAX]
+        summary = outcome.kind
+    return " ".join(summary.split())[:REASON_MAX]
 
 
 def _group_name(one: Listener, consumer: str) -> str:

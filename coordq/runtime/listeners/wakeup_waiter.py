@@ -57,7 +57,7 @@ class WakeupWaiter:
         self._on_wakeup = on_wakeup
         self._on_refusal = on_refusal
         self._enabled = asyncio.Event()
-        self._heard_of_s = 0.0
+        self._last_contact_s = 0.0
         """When Redis last heard of the consumer."""
         self._connection: DedicatedConnection | None = None
         self._tasks = BackgroundTasks()
@@ -85,7 +85,7 @@ class WakeupWaiter:
 
     def enable(self) -> None:
         """Wait for wake-ups from now on: a fetch has just found nothing."""
-        self._heard_of_s = clock.monotonic()
+        self._last_contact_s = clock.monotonic()
         self._enabled.set()
 
     def disable(self) -> None:
@@ -116,10 +116,12 @@ class WakeupWaiter:
         """Whether there may be messages, or a group has gone. Events cannot be seen this way."""
         if self._reads_events:
             return True
-        if clock.monotonic() - self._heard_of_s > SIGN_OF_LIFE_S:
+        if clock.monotonic() - self._last_contact_s > SIGN_OF_LIFE_S:
             await connection.run(extend_visibility(self._shard, self._consumer, ()))
-            self._heard_of_s = clock.monotonic()
-        some = [key(root, name) for name in names for key in (bus_keys.heads, bus_keys.held)]
+            self._last_contact_s = clock.monotonic()
+        some = [
+            key(root, name) for name in names for key in (bus_keys.unread_index, bus_keys.in_flight)
+        ]
         groups = ("HMGET", bus_keys.groups(root), *self._names)
         replies = await connection.attempt(groups, ("EXISTS", *some))
         return replies is None or None in replies[0] or replies[1] > 0

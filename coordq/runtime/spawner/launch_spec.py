@@ -48,7 +48,7 @@ class LaunchSpec:
     name: str
     """The beginning of its workers' names; their number follows."""
     command: tuple[str, ...]
-    """The command line up to the options `--name` and `--tether`."""
+    """The command line up to the options `--name` and `--spawner-fds`."""
     command_tail: tuple[str, ...]
     """The rest of it."""
     environment: dict[str, str]
@@ -147,9 +147,9 @@ def _flag(name: str, value: float | str | None) -> tuple[str, ...]:
     return f"--{name}", value if isinstance(value, str) else f"{value:.15g}"
 
 
-def _command(verb: str, options: list[str], shared: FleetSettings) -> tuple[str, ...]:
+def _command(subcommand: str, options: list[str], shared: FleetSettings) -> tuple[str, ...]:
     logs = ("--log-format", shared.log_format, "--log-level", shared.log_level)
-    return (sys.executable, "-P", "-m", "coordq", verb, *options, *logs)
+    return (sys.executable, "-P", "-m", "coordq", subcommand, *options, *logs)
 
 
 def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str, str]:

@@ -60,18 +60,18 @@ class ManagedProcess:
     @classmethod
     def start(cls, spec: LaunchSpec, number: int, *, form: Format) -> ManagedProcess:
         """Start the process. Raises OSError."""
-        tether, lifeline = os.pipe()
+        link, lifeline = os.pipe()
         reading, writing = os.pipe()
         command = [*spec.command, "--name", f"{spec.name}.{number}"]
         try:
             process = subprocess.Popen(
-                [*command, "--tether", f"{tether},{reading}", *spec.command_tail],
+                [*command, "--spawner-fds", f"{link},{reading}", *spec.command_tail],
                 env=spec.environment,
                 cwd=spec.folder,
                 stdin=subprocess.DEVNULL,
                 stdout=writing,
                 stderr=writing,
-                pass_fds=(tether, reading),
+                pass_fds=(link, reading),
                 start_new_session=True,
             )
         except BaseException:
@@ -79,7 +79,7 @@ class ManagedProcess:
             os.close(reading)
             raise
         finally:
-            os.close(tether)
+            os.close(link)
             os.close(writing)
         managed = cls(spec, number, process)
         managed._lifeline = lifeline

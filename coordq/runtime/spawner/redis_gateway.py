@@ -54,7 +54,7 @@ class RedisGateway:
     async def register(self) -> None:
         """Register the spawner. Raises Conflict if another one of this name is running."""
         predecessor, waited_s = "", 0.0
-        while (holder := await self._engine.run(self._enlist(predecessor))) is not None:
+        while (holder := await self._engine.run(self._register_call(predecessor))) is not None:
             if _is_dead(holder):
                 predecessor = str(holder.get("instance", ""))
             elif _is_here(holder) or waited_s * 1000 > TTL_MS:
@@ -70,7 +70,7 @@ class RedisGateway:
                 await asyncio.sleep(RETRY_S)
                 waited_s += RETRY_S
 
-    def _enlist(self, predecessor: str = "") -> Any:
+    def _register_call(self, predecessor: str = "") -> Any:
         return register_spawner(
             self._name, self._info(), instance=self._instance, replaced_instance=predecessor
         )
@@ -83,7 +83,7 @@ class RedisGateway:
                     await self._renew_now.wait()
             self._renew_now.clear()
             try:
-                holder = await self._engine.run(self._enlist())
+                holder = await self._engine.run(self._register_call())
             except CoordqError as error:
                 self._outage.failed(error)
                 await asyncio.sleep(RETRY_S)

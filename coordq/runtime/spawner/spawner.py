@@ -24,7 +24,7 @@ from coordq.runtime.spawner.worker_group import WorkerGroup
 from coordq.runtime.worker import remote_commands
 from coordq.runtime.worker.shutdown import STOP_S, Shutdown, ShutdownStage
 
-CALL_PATIENCE_S: Final = 1.0
+REDIS_TIMEOUT_S: Final = 1.0
 CHECK_S: Final = 2.0
 STARTING_CHECK_S: Final = 0.2
 """How often to check while a process is starting."""
@@ -55,7 +55,7 @@ class Spawner:
         engine = await open_async_engine(
             shared.url, namespace=shared.namespace, name=f"coordq:fleet.{shared.fleet}"
         )
-        engine.patience_s = CALL_PATIENCE_S
+        engine.redis_timeout_s = REDIS_TIMEOUT_S
         async with engine:
             return await self._run(engine)
 

@@ -24,7 +24,7 @@ class AgentMonitor(LeaderService):
 
     async def run_once(self, term: LeadershipTerm) -> float:
         """Check all pairs of agent and worker."""
-        left, stood_in = await term.run(expire_agents(term.epoch))
+        left, replaced = await term.run(expire_agents(term.epoch))
         self.counts["left"] += left
-        self.counts["stand_ins"] += stood_in
+        self.counts["stand_ins"] += replaced
         return EVERY_S

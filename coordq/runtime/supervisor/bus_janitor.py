@@ -49,8 +49,8 @@ class BusJanitor(ShardService):
 
     async def _close_sessions(self, term: LeadershipTerm, shard: int) -> bool:
         """Close expired sessions; true if there may be more of them."""
-        tended = await term.run(cleanup_sessions(shard, limit=LIMIT, epoch=term.epoch))
+        cleaned = await term.run(cleanup_sessions(shard, limit=LIMIT, epoch=term.epoch))
         for what in ("closed", "deleted"):
-            if amount := getattr(tended, what):
+            if amount := getattr(cleaned, what):
                 self.counts[f"sessions_{what}"] += amount
-        return tended.more
+        return cleaned.more

@@ -8,9 +8,8 @@ from typing import ClassVar, Final
 from coordq.runtime.supervisor.leader_service import ShardService, Work
 from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
-from coordq.work.cleanup import ScanCursor
-from coordq.work.cleanup import cleanup as tidy
-from coordq.work.flow.status.cleanup import cleanup as sweep
+from coordq.work.cleanup import ScanCursor, cleanup
+from coordq.work.flow.status.cleanup import cleanup as cleanup_flows
 
 LIMIT: Final = 200
 PAGE_PAUSE_S: Final = 0.1
@@ -40,7 +39,7 @@ class Janitor(ShardService):
 
     async def _delete_flows(self, term: LeadershipTerm, shard: int) -> float:
         """Delete a page of an expired flow."""
-        done = await term.run(sweep(shard, limit=LIMIT, epoch=term.epoch))
+        done = await term.run(cleanup_flows(shard, limit=LIMIT, epoch=term.epoch))
         self.counts["flows"] += done.flows
         self.counts["flow_tasks"] += done.tasks
         if done.due_in_ms is None:
@@ -49,7 +48,7 @@ class Janitor(ShardService):
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
         """Delete one page."""
-        call = tidy(
+        call = cleanup(
             shard,
             self._cursors.get(shard, ScanCursor()),
             dead_ms=self._dead_ms,

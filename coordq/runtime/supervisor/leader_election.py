@@ -33,7 +33,7 @@ from coordq.runtime.supervisor.term import LeadershipTerm
 
 RENEWALS: Final = 4
 """How often a lease is renewed within its length."""
-PATIENCE_LEASES: Final = 0.4
+CALL_TIMEOUT_LEASES: Final = 0.4
 """A renewal is repeated if it was not answered within this part of a lease."""
 RETRY_S: Final = 0.2
 LATE_S: Final = 0.02
@@ -104,9 +104,9 @@ class LeaderElection:
         self, connection: DedicatedConnection, *, within_s: float | None = None
     ) -> ElectionReply | None:
         """The reply to a campaign; None if there was none in time."""
-        patience_s = max(1.0, self._lease_s * PATIENCE_LEASES) if within_s is None else within_s
+        timeout_s = max(1.0, self._lease_s * CALL_TIMEOUT_LEASES) if within_s is None else within_s
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 reply = await connection.run(
                     acquire_leadership(self._candidate_now(), above_epoch=self._min_epoch)
                 )
@@ -183,8 +183,8 @@ class LeaderElection:
             left_s = confirmed_at + self._lease_s - asked_at
             if left_s <= 0:
                 break
-            patience_s = min(left_s, self._lease_s * PATIENCE_LEASES)
-            reply = await self._campaign(connection, within_s=patience_s)
+            timeout_s = min(left_s, self._lease_s * CALL_TIMEOUT_LEASES)
+            reply = await self._campaign(connection, within_s=timeout_s)
             if reply is None:
                 pause_s = min(RETRY_S, self._lease_s / 10)
             elif reply.is_leader and reply.leader.epoch == term.epoch:

@@ -23,7 +23,7 @@ async def read_counters(term: LeadershipTerm) -> CounterSnapshot:
     return CounterSnapshot(
         enqueued=sum(queue.enqueued for queue in queues),
         succeeded=sum(queue.succeeded for queue in queues),
-        reclaimed=sum(queue.lapsed for queue in queues),
+        reclaimed=sum(queue.reclaimed for queue in queues),
     )
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 
 from coordq.errors import InvalidOption
 from coordq.names import check_name
-from coordq.runtime.ranges import check_range
+from coordq.runtime.setting_ranges import check_range
 
 _YEAR_S: Final = 365 * 86_400
 _OF_THE_LEADER: Final = (
@@ -50,7 +50,7 @@ class SupervisorSettings:
     health_host: str = "127.0.0.1"
     log_format: Literal["text", "json"] = "text"
     log_level: str = "info"
-    tether: tuple[int, ...] = ()
+    spawner_fds: tuple[int, ...] = ()
     """File descriptors of the spawner that started it, see `spawner_link.py`; empty without one."""
 
     def check(self) -> None:

@@ -20,7 +20,7 @@ from coordq.runtime.supervisor.leader_service import ShardService
 from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.checkpoints import get_checkpoints
-from coordq.work.explain import WAITS_ITS_TURN
+from coordq.work.explain_task import WAITS_ITS_TURN
 from coordq.work.flow.status import blockers
 from coordq.work.flow.status.blockers import Blocker
 from coordq.work.flow.status.view import FlowView, StepView

@@ -23,7 +23,7 @@ from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.runtime.worker.spawner_link import SpawnerLink
 
-CALL_PATIENCE_S: Final = 1.0
+REDIS_TIMEOUT_S: Final = 1.0
 """Services and election repeat calls themselves, because each must say what is true just then."""
 
 _log = logging.getLogger("coordq.supervisor")
@@ -50,7 +50,7 @@ class Supervisor:
         engine = await open_async_engine(
             settings.url, namespace=settings.namespace, name=f"coordq:{self._name}"
         )
-        engine.patience_s = CALL_PATIENCE_S
+        engine.redis_timeout_s = REDIS_TIMEOUT_S
         async with engine:
             return await self._run(engine)
 
@@ -93,7 +93,7 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal, number)
-        SpawnerLink(self._settings.tether, on_exit=self._on_spawner_exit).watch()
+        SpawnerLink(self._settings.spawner_fds, on_exit=self._on_spawner_exit).watch()
 
     def _on_spawner_exit(self) -> None:
         _log.info("ending: the spawner that started it has died")

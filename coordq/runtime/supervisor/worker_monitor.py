@@ -110,10 +110,10 @@ class WorkerMonitor(LeaderService):
 
     async def _read_members(self, term: LeadershipTerm, detector: FailureDetector) -> str:
         """Read the member list; returns the detector's state that is stored in it."""
-        key = keys.roster(keys.root(term.engine.namespace, 0))
-        roster = read_members(await term.engine.execute(0, "HGETALL", key))
-        detector.load_members(roster.members, roster.names)
-        return roster.memory.decode(errors="replace")
+        key = keys.member_list(keys.root(term.engine.namespace, 0))
+        stored = read_members(await term.engine.execute(0, "HGETALL", key))
+        detector.load_members(stored.members, stored.names)
+        return stored.memory.decode(errors="replace")
 
     async def _ask_server(
         self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
@@ -163,9 +163,9 @@ class WorkerMonitor(LeaderService):
     async def _report(
         term: LeadershipTerm, snapshot: FleetSnapshot, partition: Partition
     ) -> LeaderEvent:
-        books = await read_counters(term)
+        counters = await read_counters(term)
         refused = await stale_outcomes_since(term, partition.since_ms)
-        report = partition.report(snapshot.now_ms, counters=books, refused=refused)
+        report = partition.report(snapshot.now_ms, counters=counters, refused=refused)
         return "partition-healed", partition.zone, report
 
     async def _update_members(
@@ -183,13 +183,13 @@ class WorkerMonitor(LeaderService):
             detector.confirm(answers, found)
             dead = [entry.member for entry in part if entry.verb == "dead"]
             # a heartbeat goes to one shard after the other: a slightly later one proves no life
-            heard = {
+            last_beats = {
                 member.name: member.last_beat_ms + member.beat_ms
                 for member in dead
                 if answers[member.name] == "ok"
             }
-            for shard in range(1, term.shards if heard else 1):
-                await term.run(forget_on_shard(shard, term.epoch, heard))
+            for shard in range(1, term.shards if last_beats else 1):
+                await term.run(forget_on_shard(shard, term.epoch, last_beats))
         self._saved_state = memory
 
     async def _apply_read_only(

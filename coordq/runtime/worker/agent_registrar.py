@@ -75,9 +75,7 @@ class AgentRegistrar:
             await last_call(call, "the worker's agents could not be unregistered", log=_log)
 
 
-def _read_profiles(
-    profiles: Iterable[Mapping[str, Any]],
-) -> Iterable[tuple[str, AgentProfile]]:
+def _read_profiles(profiles: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str, AgentProfile]]:
     """Names and profiles; an invalid one is reduced, because it must not stop the worker."""
     for profile in profiles:
         name, rest = str(profile["name"]), {k: v for k, v in profile.items() if k != "name"}

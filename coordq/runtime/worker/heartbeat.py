@@ -89,7 +89,7 @@ class Heartbeat:
             for _ in range(engine.shards)
         ]
         self._requested = [asyncio.Event() for _ in range(engine.shards)]
-        self._patience_s = max(1.0, settings.lease_s / 3)
+        self._timeout_s = max(1.0, settings.lease_s / 3)
 
     def silent_s(self) -> float:
         """For how long the shard that is silent longest has been so; infinite before `join`."""
@@ -139,7 +139,7 @@ class Heartbeat:
             if shard_of(claim.member) == shard
         ]
         try:
-            async with asyncio.timeout(self._patience_s):
+            async with asyncio.timeout(self._timeout_s):
                 if not await self._send_brief_beat(connection, shard, claims):
                     await self._send_full_beat(connection, shard, claims)
         except (CoordqError, TimeoutError) as error:
@@ -160,20 +160,22 @@ class Heartbeat:
         facts = self._info()
         if _status_in(facts) != self._status.get(shard):
             return False
-        look = kind is BeatKind.CHECK
-        info = _encoded(facts) if look else b""
+        detailed = kind is BeatKind.CHECK
+        info = _encoded(facts) if detailed else b""
         news = info if info != self._sent_info.get(shard) else b""
         members = tuple(claim.member for _, claim in claims)
         request = HeartbeatRequest(self._worker, members, news, self._settings.lease_ms)
         root, now_ms = keys.root(self._engine.namespace, shard), schedule.redis_ms(began)
         lag_s = schedule.lag_s
-        replies = await connection.attempt(*brief_heartbeat(root, request, now_ms, detailed=look))
-        heard_s, reply = clock.monotonic(), read_brief_reply(request, replies)
+        replies = await connection.attempt(
+            *brief_heartbeat(root, request, now_ms, detailed=detailed)
+        )
+        replied_s, reply = clock.monotonic(), read_brief_reply(request, replies)
         if not reply.ok:
             return False
         if reply.detailed:
             self._sent_info[shard], schedule.expiry_s = info, _expiry(reply.lease_expires_in_ms)
-            schedule.record_check(sent_s=began, received_s=heard_s, now_ms=reply.now_ms)
+            schedule.record_check(sent_s=began, received_s=replied_s, now_ms=reply.now_ms)
         else:
             schedule.record_keep_alive(sent_s=began)
         if reply.claims_missing:
@@ -193,12 +195,12 @@ class Heartbeat:
             chunk = claims[first : first + CHUNK]
             sent_s = clock.monotonic()
             reply = await self._call(connection, shard, tuple(claim.member for _, claim in chunk))
-            heard_s = clock.monotonic()
+            replied_s = clock.monotonic()
             _stop_handlers(chunk, reply)
             lost.update(reply.lost)
         self._count_lost_claims(shard, lost)
         self._confirm(shard, int(began * 1e9))
-        schedule.record_full(sent_s=sent_s, received_s=heard_s, now_ms=reply.now_ms)
+        schedule.record_full(sent_s=sent_s, received_s=replied_s, now_ms=reply.now_ms)
         schedule.expiry_s = _expiry(reply.lease_expires_in_ms)
         if reply.has_expired_leases:
             await self._reclaim_expired(connection, shard)
@@ -262,11 +264,11 @@ class Heartbeat:
         await last_call(leave_all(), "the worker could not be unregistered", log=_log)
 
 
-def _expiry(lapse_in_ms: int | None) -> float:
+def _expiry(expires_in_ms: int | None) -> float:
     """When to take back a claim whose lease expires: a little late, at random between workers."""
-    if lapse_in_ms is None:
+    if expires_in_ms is None:
         return math.inf
-    return clock.monotonic() + max(0, lapse_in_ms) / 1000 + random.uniform(0.02, 0.2)
+    return clock.monotonic() + max(0, expires_in_ms) / 1000 + random.uniform(0.02, 0.2)
 
 
 def _encoded(info: dict[str, Any]) -> bytes:

@@ -26,9 +26,7 @@ def snapshot(targets: Sequence[str]) -> Snapshot:
 
 
 async def watch(
-    targets: Sequence[str],
-    known: Snapshot,
-    on_change: Callable[[list[str]], Awaitable[None]],
+    targets: Sequence[str], known: Snapshot, on_change: Callable[[list[str]], Awaitable[None]]
 ) -> None:
     """Call `on_change` with the files that differ from `known`, once they have stopped changing.
 

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 
 from coordq.errors import InvalidOption
 from coordq.names import check_name
-from coordq.runtime.ranges import check_range
+from coordq.runtime.setting_ranges import check_range
 
 PROCESSES_MAX: Final = 256
 CONCURRENCY_MAX: Final = 4096
@@ -68,7 +68,7 @@ class WorkerSettings:
     """kill: kill a stalled child after twice that time."""
     log_format: Literal["text", "json"] = "text"
     log_level: str = "info"
-    tether: tuple[int, ...] = ()
+    spawner_fds: tuple[int, ...] = ()
     """File descriptors of the spawner that started it, see `spawner_link.py`; empty without one."""
 
     def __post_init__(self) -> None:
@@ -123,7 +123,10 @@ class WorkerSettings:
     def from_dict(cls, facts: dict[str, Any]) -> WorkerSettings:
         """The inverse of `to_dict`, also after a passage through JSON."""
         queues = tuple((str(name), int(weight)) for name, weight in facts["queues"])
-        lists = {"targets": tuple(facts["targets"]), "tether": tuple(facts.get("tether", ()))}
+        lists = {
+            "targets": tuple(facts["targets"]),
+            "spawner_fds": tuple(facts.get("spawner_fds", ())),
+        }
         return cls(**{**facts, **lists, "queues": queues})
 
 

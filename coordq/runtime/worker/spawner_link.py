@@ -39,9 +39,9 @@ class SpawnerLink:
             asyncio.get_running_loop().add_reader(self._fds[0], self._on_end)
         except OSError as error:
             raise InvalidOption(
-                f"--tether: {self._fds} cannot be watched: {error.strerror}. Leave the option out: "
+                f"--spawner-fds: {self._fds} cannot be watched: {error.strerror}. Leave it out: "
                 "only spawners use it, to pass on file descriptors.",
-                option="tether",
+                option="spawner_fds",
             ) from error
 
     def _on_end(self) -> None:

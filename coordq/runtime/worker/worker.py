@@ -35,7 +35,7 @@ from coordq.runtime.worker.spawner_link import SpawnerLink
 from coordq.runtime.worker.stall_detector import StallDetector
 from coordq.work.events import add_event
 
-CALL_PATIENCE_S: Final = 1.0
+REDIS_TIMEOUT_S: Final = 1.0
 """The parent repeats its calls itself, because each must report what is true at that moment."""
 LAST_CALLS_S: Final = 3.0
 
@@ -96,7 +96,7 @@ class Worker:
         )
         await self._health.start(settings.health_host, settings.health_port, log=_log)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
-        self._engine.patience_s = CALL_PATIENCE_S
+        self._engine.redis_timeout_s = REDIS_TIMEOUT_S
         self._watch_signals()
         if settings.reload:
             self._files = await asyncio.to_thread(reload.snapshot, settings.targets)
@@ -107,7 +107,7 @@ class Worker:
 
     def _watch_signals(self) -> None:
         self._shutdown.watch_signals()
-        SpawnerLink(self._settings.tether, on_exit=self._on_spawner_exit).watch()
+        SpawnerLink(self._settings.spawner_fds, on_exit=self._on_spawner_exit).watch()
         faulthandler.register(signal.SIGUSR2, all_threads=True)
         asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, self._child_pool.dump)
 

@@ -37,7 +37,7 @@ _KINDS_BY_PREFIX: Final = {
     "limit-waiting:": "park",
     "checkpoint:": "saved",
     "pending-parents:": "need",
-    "children:": "kids",
+    "children:": "children",
     "signal-waiters:": "listening",
 }
 
@@ -163,7 +163,9 @@ def _add_unfinished(
         expected.due.append(task_id)
     elif state == b"q":
         tenant = f"~{options['T']}" if "T" in options else ""
-        expected.ready[task_id] = keys.line(root, queue, options.get("p", "2") + route + tenant)
+        expected.ready[task_id] = keys.ready_list(
+            root, queue, options.get("p", "2") + route + tenant
+        )
 
 
 def missing_entries(members: Sequence[str], scores: Sequence[Any]) -> list[Suspect]:

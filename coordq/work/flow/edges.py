@@ -8,7 +8,7 @@ from typing import Any, Final, NoReturn
 
 from coordq.names import check_name
 from coordq.number_validation import is_whole
-from coordq.work.flow.condition import Condition, parse
+from coordq.work.flow.condition_parser import Condition, parse
 from coordq.work.flow.invalid_flow import refuse
 from coordq.work.flow.plan import EDGES_INTO_MAX, OUTCOMES, POLICIES
 from coordq.work.flow.step import EdgeSpec, FlowProtocol, Link, Step, StepGroup, Value, inputs_of

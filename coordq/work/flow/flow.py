@@ -22,9 +22,8 @@ from typing import Any, Final
 
 from coordq.names import check_name
 from coordq.work.flow.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
-from coordq.work.flow.checked_tasks import CheckedTask
 from coordq.work.flow.compiler import FlowCompiler
-from coordq.work.flow.condition import Condition, all_of, parse
+from coordq.work.flow.condition_parser import Condition, all_of, parse
 from coordq.work.flow.edges import (
     EdgeBuilder,
     EdgeOptions,
@@ -40,6 +39,7 @@ from coordq.work.flow.metadata import FlowMetadata, new_metadata
 from coordq.work.flow.plan import FlowPlan
 from coordq.work.flow.step import ERROR, EdgeSpec, FirstResult, Link, Step, StepGroup, StepResult
 from coordq.work.flow.synthesis_step import synthesis_args
+from coordq.work.flow.task_validation import CheckedTask
 from coordq.work.options import Seconds, to_seconds
 
 TTL_S: Final = 3600

@@ -7,10 +7,10 @@ from dataclasses import fields
 from typing import Any, Final
 
 from coordq.work.flow.builtin_names import EXPAND
-from coordq.work.flow.checked_tasks import CheckedTask, CheckedTaskBuilder
 from coordq.work.flow.edges import EdgeBuilder, EdgeOptions, check_key, check_owner
 from coordq.work.flow.invalid_flow import refuse
 from coordq.work.flow.step import Step, StepSpec, Value
+from coordq.work.flow.task_validation import CheckedTask, CheckedTaskBuilder
 
 EDGE_OPTIONS: Final = tuple(field.name for field in fields(EdgeOptions))
 """Names of the options that say when a task may start, not how it runs."""

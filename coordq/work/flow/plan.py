@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.ids import shard_of
-from coordq.work.flow.condition import Condition
+from coordq.work.flow.condition_parser import Condition
 from coordq.work.options import TaskTemplate
 
 STEPS_MAX: Final = 100_000

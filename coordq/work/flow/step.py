@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from coordq.errors import InvalidFlow
-from coordq.work.flow.condition import Condition
+from coordq.work.flow.condition_parser import Condition
 from coordq.work.flow.invalid_flow import refuse
 from coordq.work.options import TaskTemplate
 
@@ -164,12 +164,7 @@ class StepGroup(Sequence[Step]):
     """Steps in order. As an argument it stands for the list of their results, in this order."""
 
     def __init__(
-        self,
-        flow: FlowProtocol,
-        steps: Sequence[Step],
-        *,
-        over: Step | None = None,
-        mark: str = "",
+        self, flow: FlowProtocol, steps: Sequence[Step], *, over: Step | None = None, mark: str = ""
     ) -> None:
         self.flow = flow
         self._steps = tuple(steps)

@@ -46,15 +46,7 @@ def start(plan: FlowPlan, *, mailbox: str = "", force: bool = False) -> Call[Non
     mailbox: where to announce the end of the flow.
     """
     about = json.dumps(plan.about, separators=(",", ":"), ensure_ascii=False)
-    args = (
-        plan.id,
-        plan.name,
-        len(plan.steps),
-        plan.ttl_s,
-        mailbox,
-        about,
-        "!" if force else "",
-    )
+    args = (plan.id, plan.name, len(plan.steps), plan.ttl_s, mailbox, about, "!" if force else "")
     return Call("flow/start", plan.shard, args, lambda reply: _check_reply(reply, plan))
 
 
@@ -119,8 +111,7 @@ def _stage_pages(staging: StagedAddition, flow_id: str, force: str) -> Iterator[
 def _check_staged(reply: Any, flow_id: str) -> None:
     if reply == b"taken":
         raise DuplicateTask(
-            f"A task that was to be added to flow {flow_id} has the id of another task.",
-            id=flow_id,
+            f"A task that was to be added to flow {flow_id} has the id of another task.", id=flow_id
         )
     if reply != b"ok":
         raise _staging_expired(flow_id)
@@ -199,8 +190,7 @@ def _check_addition(reply: Any, flow_id: str) -> None:
 def not_found(flow_id: str) -> FlowNotFound:
     """The error for a flow that does not exist."""
     return FlowNotFound(
-        f"There is no flow {flow_id}: it never existed, or has expired.",
-        id=flow_id,
+        f"There is no flow {flow_id}: it never existed, or has expired.", id=flow_id
     )
 
 

@@ -149,7 +149,7 @@ def same_words(value: Any) -> Hashable:
     return same_json(words)
 
 
-SAMENESS: Final[Mapping[str, Callable[[Any], Hashable]]] = {
+COMPARISON_KEYS: Final[Mapping[str, Callable[[Any], Hashable]]] = {
     "json": same_json,
     "casefold": same_words,
 }

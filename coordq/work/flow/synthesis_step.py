@@ -5,7 +5,7 @@ Every worker can run it. Its arguments are filled in like those of other tasks
 
     asked     the keys of the steps, in order, as names of the agents. For a map over a result: its
               key; the tasks are "<key>.0", "<key>.1", ...
-    same      when two answers are equal: json or casefold, see `run_synthesis.SAMENESS`
+    same      when two answers are equal: json or casefold, see `synthesis.COMPARISON_KEYS`
     at_least  how many agents must answer; by default one, unless none was asked
     answers   how each step ended, {"ok": <result>} or {"error": ...}; filled in
 
@@ -24,7 +24,7 @@ from coordq.errors import InvalidArguments, TooFewAnswers
 from coordq.number_validation import is_whole
 from coordq.work.flow.invalid_flow import refuse
 from coordq.work.flow.step import Step, StepGroup, StepResult, Value
-from coordq.work.flow.synthesis import SAMENESS, AgentAnswer, synthesize
+from coordq.work.flow.synthesis import COMPARISON_KEYS, AgentAnswer, synthesize
 
 _ANSWER_FIELDS = frozenset({"value", "evidence", "about"})
 
@@ -54,8 +54,8 @@ def synthesis_args(
 
 
 def _options(flow: str, key: str, same: str, at_least: Any) -> dict[str, Any]:
-    if same not in SAMENESS:
-        refuse(flow, key, f"same={same!r:.40}: use one of {', '.join(SAMENESS)}")
+    if same not in COMPARISON_KEYS:
+        refuse(flow, key, f"same={same!r:.40}: use one of {', '.join(COMPARISON_KEYS)}")
     if at_least is None:
         return {"same": same}
     if not is_whole(at_least, 0):
@@ -69,7 +69,7 @@ def run_synthesis(args: Mapping[str, Any]) -> dict[str, Any]:
     Raises TooFewAnswers, and InvalidArguments for a malformed answer.
     """
     given, asked = args.get("answers"), args.get("asked")
-    same = SAMENESS.get(str(args.get("same", "json")))
+    same = COMPARISON_KEYS.get(str(args.get("same", "json")))
     if not isinstance(given, list) or same is None:
         raise InvalidArguments("There are no answers to compare, or same= is not known.")
     names = asked if isinstance(asked, list) else [f"{asked}.{at}" for at in range(len(given))]

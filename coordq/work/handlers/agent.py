@@ -25,8 +25,8 @@ from coordq.work.handlers.backoff import Backoff
 from coordq.work.handlers.batch import Batch, check_batch
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.decorator import BatchDecorator, TaskDecorator
-from coordq.work.handlers.dependencies import Dependency
 from coordq.work.handlers.handler import Handler, Isolation
+from coordq.work.handlers.injection import Dependency
 from coordq.work.handlers.listener import MAX_DELIVERIES, VISIBILITY_S, Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction

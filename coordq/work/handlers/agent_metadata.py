@@ -45,13 +45,7 @@ class AgentMetadata:
 
 
 def make_agent_metadata(
-    agent: str,
-    *,
-    persona: Any,
-    interests: Any,
-    max_concurrency: Any,
-    weight: Any,
-    stand_ins: Any,
+    agent: str, *, persona: Any, interests: Any, max_concurrency: Any, weight: Any, stand_ins: Any
 ) -> AgentMetadata:
     """Check the metadata of an agent. Raises InvalidAgent."""
     given = _check_persona(agent, persona)

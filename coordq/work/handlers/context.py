@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from coordq import clock
 from coordq.errors import CoordqError
-from coordq.progress import Progress, say
+from coordq.progress import Progress, make_progress
 from coordq.work.handlers.durable_context import ClaimLike, ContextBackendProtocol, DurableContext
 from coordq.work.handlers.messaging_context import MessagingContext
 from coordq.work.handlers.persona import Persona
@@ -210,7 +210,9 @@ class Context(DurableContext, MessagingContext):
 
         Raises InvalidInput when a number is not finite, or a text is not text.
         """
-        report = say(done, total, message, unit=unit, blockers=blockers, remaining=remaining)
+        report = make_progress(
+            done, total, message, unit=unit, blockers=blockers, remaining=remaining
+        )
         if self._reporter is not None and not self._over:
             self._reporter.progress(self._claim, report)
 

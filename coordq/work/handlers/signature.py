@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.errors import InvalidAgent, InvalidArguments, UnrecognizedData
-from coordq.work.handlers.dependencies import (
+from coordq.work.handlers.injection import (
     Dependency,
     DependencyPlan,
     HintMissing,

@@ -14,13 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coordq.errors import (
-    ApprovalRejected,
-    CoordqError,
-    TaskCancelled,
-    TaskFailed,
-    WaitExpired,
-)
+from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
 from coordq.json_fields import JSONFields
 from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.control_exceptions import Suspended

@@ -21,7 +21,7 @@ from coordq.json_fields import JSONFields
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
 from coordq.suggestions import did_you_mean
-from coordq.work.number_format import format_number
+from coordq.wording import format_decimal
 
 ON_CONFLICT: Final = {"queue": "q", "cancel-oldest": "o", "cancel-newest": "n", "skip": "s"}
 WINDOWS: Final = {"bucket": "b", "sliding": "s"}
@@ -122,8 +122,7 @@ def _check_amount(field: str, given: object, shown_value: object) -> float:
         )
     if field == "rate" and given != int(given):
         raise InvalidLimit(
-            f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s.",
-            field=field,
+            f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s.", field=field
         )
     return float(given)
 
@@ -174,7 +173,7 @@ class Limit(JSONFields):
             WINDOWS[self.window],
             -(-self.concurrency // shards_of_limit),
             ON_CONFLICT[self.on_conflict],
-            format_number(budget / shards_of_limit),
+            format_decimal(budget / shards_of_limit),
             round(budget_s * 1000),
             json.dumps(self.non_default_settings(), separators=(",", ":")),
         )
@@ -191,7 +190,7 @@ class Limit(JSONFields):
             policy = f", else {self.on_conflict}" if self.on_conflict != "queue" else ""
             parts.append(f"{self.concurrency} at once{policy}")
         if self.budget:
-            parts.append(f"{format_number(self.budget[0])} units in {self.budget[1]:g} s")
+            parts.append(f"{format_decimal(self.budget[0])} units in {self.budget[1]:g} s")
         return "; ".join(parts)
 
 

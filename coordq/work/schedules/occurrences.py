@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 MISSED_MAX: Final = 1000
 """How many missed occurrences are considered, the latest ones."""
-PUNCTUAL_MS: Final = 60_000
+ON_TIME_MS: Final = 60_000
 """An occurrence that is later than this counts as missed; no change of leaders takes so long."""
 CRON_MAX: Final = 200
 DAY_S: Final = 86_400
@@ -242,7 +242,7 @@ def choose_missed(
     next_ms = next_occurrence(schedule, anchor_ms=anchor_ms, after_ms=now_ms)
     missed = [due_ms, *_latest_occurrences(schedule, anchor_ms, due_ms, now_ms)][-MISSED_MAX:]
     chosen = missed if schedule.missed == "all" else missed[-1:]
-    if schedule.missed == "skip" and now_ms - missed[-1] > PUNCTUAL_MS:
+    if schedule.missed == "skip" and now_ms - missed[-1] > ON_TIME_MS:
         chosen = []
     return MissedOccurrences(tuple(chosen), len(missed) - len(chosen), next_ms)
 

@@ -26,7 +26,7 @@ from coordq.work.events import read_entry
 
 PAGE: Final = 2000
 PAUSE_S: Final = 0.1
-PATIENCE_S: Final = 1.0
+REDIS_TIMEOUT_S: Final = 1.0
 
 
 class Tailer:
@@ -98,7 +98,9 @@ def main(url: str, namespace: str, shard: int, path: Path) -> None:
     """Connects, however long that takes, and copies events."""
     while True:
         try:
-            engine = open_engine(url, namespace=namespace, patience_s=PATIENCE_S, name="tailer")
+            engine = open_engine(
+                url, namespace=namespace, redis_timeout_s=REDIS_TIMEOUT_S, name="tailer"
+            )
             break
         except CoordqError:
             time.sleep(PAUSE_S)

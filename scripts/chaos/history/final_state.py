@@ -52,8 +52,8 @@ def read_final_state(engine: Engine) -> FinalState:
         unique_keys |= {
             name: holder.decode() for name, holder in _strings(engine, shard, keys.unique(root, ""))
         }
-        limit_slots |= _sets(engine, shard, keys.holders(root, ""))
-        waiting_for_limits |= _sets(engine, shard, keys.park(root, ""))
+        limit_slots |= _sets(engine, shard, keys.slots(root, ""))
+        waiting_for_limits |= _sets(engine, shard, keys.limit_waiting(root, ""))
         counters[shard] = {
             queue.decode(): _counters(engine, shard, keys.queue(root, queue.decode()))
             for queue in engine.execute(shard, "SMEMBERS", keys.queues(root))
@@ -85,7 +85,10 @@ def read_bus_state(engine: Engine) -> BusFinalState:
     transcripts: dict[str, list[TranscriptTurn]] = {}
     for shard in range(engine.shards):
         root = keys.root(engine.namespace, shard)
-        for found, prefix in ((in_flight, bus_keys.held), (ready_streams, bus_keys.heads)):
+        for found, prefix in (
+            (in_flight, bus_keys.in_flight),
+            (ready_streams, bus_keys.unread_index),
+        ):
             for group, members in _group_sets(engine, shard, prefix(root, "")):
                 found.setdefault(group, []).extend(members)
         entries |= _entries(engine, shard, bus_keys.stream(root, ""))

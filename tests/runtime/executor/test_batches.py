@@ -22,7 +22,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.control_exceptions import Reject, Retry, Snooze
 from coordq.work.handlers.middleware import Middleware
 from coordq.work.handlers.task_function import TaskFunction
-from tests.claims import Heard, claim_of, error_of, executed
+from tests.claims import RecordingReporter, claim_of, error_of, executed
 from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until
 
@@ -258,7 +258,7 @@ def test_call_is_cancelled_when_all_its_tasks_have_ended() -> None:
 
 def test_handler_of_a_batch_reports_for_all_tasks_or_for_one() -> None:
     """Ids, fences and attempts belong to each task; costs are divided evenly."""
-    heard = Heard()
+    reporter = RecordingReporter()
 
     async def look(ctx: Context, n: list[int]) -> list[str]:
         ctx.progress(1, 2)
@@ -271,11 +271,13 @@ def test_handler_of_a_batch_reports_for_all_tasks_or_for_one() -> None:
 
     agent, task = batched(look)
     claims = [claim_of(task, n=n) for n in range(3)]
-    outcomes = ends(agent, claims, reporter=heard)
+    outcomes = ends(agent, claims, reporter=reporter)
 
     assert bodies(outcomes) == [claim.id for claim in claims]
-    assert [who for who, what in heard.said if what != "mine"] == [claim.id for claim in claims]
-    assert [who for who, what in heard.said if what == "mine"] == [claims[1].id]
+    assert [who for who, what in reporter.reports if what != "mine"] == [
+        claim.id for claim in claims
+    ]
+    assert [who for who, what in reporter.reports if what == "mine"] == [claims[1].id]
     assert [one and one.units for one in outcomes] == [2, 1, 1]
 
 

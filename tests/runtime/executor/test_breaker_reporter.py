@@ -14,7 +14,7 @@ from coordq.runtime.executor.breaker_reporter import counts_as_failure
 from coordq.runtime.executor.outcomes import error_body
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.agent import Agent
-from tests.fleet.breaker_helpers import pass_time, seen
+from tests.fleet.breaker.breaker_helpers import pass_time, read_breaker
 from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
@@ -24,7 +24,7 @@ AGENTS = """
     from typing import Any
     from coordq import Agent, Reject, Retry
 
-    ada, bob = Agent("ada", role="clerk", breaker=True), Agent("bob", role="clerk")
+    ada, bob = Agent("ada", role="support", breaker=True), Agent("bob", role="support")
 
     @ada.task(max_attempts=1)
     async def does(how: str) -> str:
@@ -90,12 +90,12 @@ def test_breaker_opens_after_failures_and_closes_after_successes(
     client: Client, shard: ShardClient
 ) -> None:
     """The fifth failure opens it. After a pause the worker's next tasks decide."""
-    wait_until(lambda: len(client.agents.find(role="clerk")) == 2, what="both agents")
+    wait_until(lambda: len(client.agents.find(role="support")) == 2, what="both agents")
     for _ in range(5):
         assert run(client, "does", how="fail") is TaskFailed
 
     wait_until(lambda: changes(client) == ["breaker-opened"], what="an open breaker")
-    named = [one.agent.name for one in client.routing.recommend(role="clerk", limit=5)]
+    named = [one.agent.name for one in client.routing.recommend(role="support", limit=5)]
     assert named == ["bob"]
 
     assert run(client, "does", how="on") == "on", "claimed tasks still run"
@@ -113,7 +113,7 @@ def test_timeouts_and_dead_messages_count_as_failures(client: Client, shard: Sha
     """Callers of the agent see both as failures."""
     for number in range(3):
         client.bus.publish("orders.new", number)
-    wait_until(lambda: seen(shard, ADA).failures == 3, what="three failures")
+    wait_until(lambda: read_breaker(shard, ADA).failures == 3, what="three failures")
 
     for _ in range(2):
         assert run(client, "is_slow") is TaskFailed
@@ -139,9 +139,9 @@ def test_rejected_and_invalid_tasks_do_not_count(client: Client, shard: ShardCli
     client.tasks.cancel(client.tasks.enqueue("is_slow", delay=3600).id)
     assert run(client, "does", how="fail") is TaskFailed
 
-    wait_until(lambda: seen(shard, ADA).failures == 1, what="the one failure")
+    wait_until(lambda: read_breaker(shard, ADA).failures == 1, what="the one failure")
     assert changes(client) == []
-    assert not seen(shard, "agent:bob").known
+    assert not read_breaker(shard, "agent:bob").known
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,15 @@ from coordq.runtime.executor.executor import Executor
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from tests.claims import Heard, agent_of, claim_of, end_of, error_of, executed, outcome_of
+from tests.claims import (
+    RecordingReporter,
+    agent_of,
+    claim_of,
+    end_of,
+    error_of,
+    executed,
+    outcome_of,
+)
 from tests.waiting import wait_until_async
 
 
@@ -52,7 +60,7 @@ def test_timeout_of_the_task_applies_if_the_producer_gave_none() -> None:
 
 def test_sync_handler_is_reported_at_its_timeout(caplog: pytest.LogCaptureFixture) -> None:
     """A thread cannot be stopped: its context is cancelled, and its later result is ignored."""
-    go, heard, seen = threading.Event(), Heard(), []
+    go, reporter, seen = threading.Event(), RecordingReporter(), []
 
     def slow(ctx: Context) -> str:
         seen.append(ctx)
@@ -76,10 +84,10 @@ def test_sync_handler_is_reported_at_its_timeout(caplog: pytest.LogCaptureFixtur
         return end
 
     with caplog.at_level(logging.WARNING):
-        late = executed(agent, steps, reporter=heard)
+        late = executed(agent, steps, reporter=reporter)
 
     assert (late.kind, error_of(late)["reason"]) == ("retry", "timeout")
-    assert heard.said == []
+    assert reporter.reports == []
 
 
 def test_stuck_threads_do_not_block_others() -> None:

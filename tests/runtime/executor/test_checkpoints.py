@@ -40,7 +40,7 @@ def test_killed_run_continues_after_its_last_checkpoint(
 
 def _state(client: Client, task_id: str) -> bytes | None:
     root = keys.root(client.namespace, 0)
-    state: bytes | None = client.engine.execute(0, "HGET", keys.saved(root, task_id), "state")
+    state: bytes | None = client.engine.execute(0, "HGET", keys.checkpoint(root, task_id), "state")
     return state
 
 

@@ -14,7 +14,7 @@ from coordq.errors import InvalidAgent
 from coordq.runtime.executor.executor import Executor
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.control_exceptions import Snooze
-from coordq.work.handlers.dependencies import Depends
+from coordq.work.handlers.injection import Depends
 from tests.claims import agent_of, claim_of, end_of, error_of, executed, outcome_of
 
 

@@ -22,7 +22,15 @@ from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.backoff import Backoff
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.control_exceptions import Reject, Retry, Snooze
-from tests.claims import Heard, agent_of, claim_of, end_of, error_of, executed, outcome_of
+from tests.claims import (
+    RecordingReporter,
+    agent_of,
+    claim_of,
+    end_of,
+    error_of,
+    executed,
+    outcome_of,
+)
 
 
 def test_async_handler_returns_its_result() -> None:
@@ -83,7 +91,7 @@ def test_context_describes_the_run() -> None:
 
 def test_progress_and_log_lines_reach_the_reporter_from_any_thread() -> None:
     """Sync handlers run in threads."""
-    heard = Heard()
+    reporter = RecordingReporter()
 
     def sync(ctx: Context) -> None:
         ctx.progress(1, 2, "half", unit="files", blockers=["a key"], remaining=9)
@@ -95,9 +103,9 @@ def test_progress_and_log_lines_reach_the_reporter_from_any_thread() -> None:
 
     for fn in (sync, quick):
         agent, task = agent_of(fn)
-        outcome_of(agent, claim_of(task), reporter=heard)
+        outcome_of(agent, claim_of(task), reporter=reporter)
 
-    assert [entry[1:] for entry in heard.said] == [
+    assert [entry[1:] for entry in reporter.reports] == [
         (Progress(1, 2, "half", "files", ("a key",), 9),),
         ("hello",),
         (Progress(3),),

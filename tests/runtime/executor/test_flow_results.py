@@ -208,8 +208,8 @@ def test_flows_end_with_the_expected_states_and_results(
     views = {build: ended(client, handle.id) for build, handle in handles.items()}
 
     for build, (state, states, results) in FLOWS.items():
-        nodes = {node.key: node for node in views[build].steps}
-        found = {key: client.tasks.get(nodes[key].id).result for key in results}
-        assert {key: nodes[key].state for key in states} == states, build
+        steps = {step.key: step for step in views[build].steps}
+        found = {key: client.tasks.get(steps[key].id).result for key in results}
+        assert {key: steps[key].state for key in states} == states, build
         assert (views[build].state, found) == (state, results), build
         assert views[build].left == 0

@@ -54,7 +54,7 @@ def claim_with_inputs(inputs: dict[str, Any], **args: Any) -> Claim:
 def claim_with_state(client: Client, **fields: str) -> Claim:
     """Return a claim of a task that has saved these fields."""
     claim = replace(claim_of("n"), has_checkpoint=True)
-    key = keys.saved(keys.root(client.namespace, 0), claim.id)
+    key = keys.checkpoint(keys.root(client.namespace, 0), claim.id)
     flat = [word for name, text in fields.items() for word in (name.replace("_", ":"), text)]
     client.engine.execute(0, "HSET", key, *flat)
     return claim

@@ -22,14 +22,14 @@ from coordq.runtime.executor.isolated_process import Isolation
 from coordq.runtime.executor.loader import load
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.agent import Agent
-from tests.claims import Heard, claim_of, error_of, executed, outcome_of
+from tests.claims import RecordingReporter, claim_of, error_of, executed, outcome_of
 from tests.waiting import wait_until
 
 CODE = """
 import asyncio, os, signal, subprocess, sys, threading, time
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.dependencies import Depends
+from coordq.work.handlers.injection import Depends
 from coordq.work.handlers.middleware import Middleware
 from coordq.work.handlers.control_exceptions import Reject, Retry, Snooze
 
@@ -148,30 +148,30 @@ def pids_in(file: Path) -> list[int]:
 
 def test_arguments_context_progress_and_logs_cross_the_process_boundary(agent: Agent) -> None:
     """A handler need not know that it is isolated."""
-    heard = Heard()
+    reporter = RecordingReporter()
     claim = claim_of("where", n=3, attempt=2, timeout_ms=30_000, headers={"trace": "ü"})
-    done = outcome_of(agent, claim, reporter=heard)
+    done = outcome_of(agent, claim, reporter=reporter)
     result = json.loads(done.body)
 
     assert done.kind == "succeeded"
     assert result.pop("pid") != os.getpid()
     assert 0 < result.pop("left") <= 30
     assert result == {"n": 3, "fence": 7, "attempt": 2, "main": False, "headers": {"trace": "ü"}}
-    assert heard.said == [(claim.id, Progress(1, 2, "half", "parts")), (claim.id, "hello")]
+    assert reporter.reports == [(claim.id, Progress(1, 2, "half", "parts")), (claim.id, "hello")]
 
 
 def test_dependencies_and_middleware_run_in_the_isolated_process(target: Path) -> None:
     """That is where the handler needs them."""
     apart, loud = load([str(target)]).agents
-    heard = Heard()
+    reporter = RecordingReporter()
 
     assert outcome_of(apart, claim_of("quick")).body == b'"connection"'
     os.environ["IS_WORKER"] = "yes"
     try:
-        outcome_of(loud, claim_of("wrapped"), reporter=heard)
+        outcome_of(loud, claim_of("wrapped"), reporter=reporter)
     finally:
         del os.environ["IS_WORKER"]
-    assert [line for _, line in heard.said] == ["middleware in the worker"]
+    assert [line for _, line in reporter.reports] == ["middleware in the worker"]
 
 
 def test_error_looks_the_same_as_without_isolation(agent: Agent) -> None:

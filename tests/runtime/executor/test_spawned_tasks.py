@@ -131,7 +131,7 @@ def test_spawned_tasks_belong_to_the_flow(
     seen = handle.get()
     assert results["grow"] == [handle.id, "a", "b"]
     assert (seen.state, seen.total, seen.succeeded) == ("succeeded", 3, 3)
-    assert "first" in {node.key for node in seen.steps}
+    assert "first" in {step.key for step in seen.steps}
 
 
 def test_spawned_tasks_run_in_the_order_of_their_dependencies(

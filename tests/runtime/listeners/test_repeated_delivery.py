@@ -44,10 +44,10 @@ def test_two_deliveries_of_a_message_to_one_process_are_separate(
     The end of the first run must not end the second, and a drain must wait for both. The timeout
     is so long that it is not extended between the change in this test and the redelivery.
     """
-    file = tmp_path / "hearing.py"
+    file = tmp_path / "listening.py"
     file.write_text(textwrap.dedent(AGENT))
     worker = new_worker(targets=(str(file),))
-    key = bus_keys.held(keys.root(client.namespace, 0), "ada.gated")
+    key = bus_keys.in_flight(keys.root(client.namespace, 0), "ada.gated")
 
     def attempts(kind: str) -> list[str]:
         path = tmp_path / kind

@@ -54,7 +54,7 @@ def file(text: str) -> FleetFile:
 
 def parsed_options(spec: LaunchSpec) -> dict[str, Any]:
     """The options as the command parses them."""
-    words = [*spec.command, "--name", f"{spec.name}.1", "--tether", "5,6", *spec.command_tail]
+    words = [*spec.command, "--name", f"{spec.name}.1", "--spawner-fds", "5,6", *spec.command_tail]
     assert words[1:4] == ["-P", "-m", "coordq"]
     root = click.Context(cli)
     command = cli.get_command(root, words[4])
@@ -84,7 +84,7 @@ def test_all_settings_of_a_group_reach_its_workers() -> None:
         "stall_policy": "kill",
         "log_format": "json",
         "log_level": "warning",
-        "tether": (5, 6),
+        "spawner_fds": (5, 6),
     }
     assert (mail.size, mail.nice, mail.drain_s, mail.queues) == (0, 5, 60, ("urgent", "mail"))
     assert mail.scaling_rule is not None

@@ -72,7 +72,7 @@ def test_unreachable_redis_is_an_error(new_server: Any, namespace: str) -> None:
     """With a zero instead, an autoscaler would stop all workers."""
 
     async def ask(server: Server) -> bytes:
-        engine = await open_async_engine(server.url, namespace=namespace, patience_s=0.1)
+        engine = await open_async_engine(server.url, namespace=namespace, redis_timeout_s=0.1)
         health = HealthServer(
             lambda: {"healthy": True, "ready": True}, {"/backlog": BacklogEndpoint(engine).page}
         )

@@ -17,7 +17,7 @@ from coordq.runtime.supervisor.leader_election import LeaderElection
 from coordq.runtime.supervisor.term import LeadershipTerm
 from tests.clusters import Cluster
 from tests.proxy import LossyProxy
-from tests.replicas import Guarded
+from tests.replicas import SentinelGroup
 from tests.runtime.conftest import NewSupervisor
 from tests.runtime.supervisor_process import SupervisorProcess
 from tests.servers import Server
@@ -106,17 +106,20 @@ def test_supervisor_follows_a_failover_away_from_a_hanging_master(
 ) -> None:
     """The old master closes no connection, but Sentinel names a new one."""
     with (
-        Guarded() as guarded,
-        SupervisorProcess(tmp_path, guarded.url, namespace, lease_s=1) as supervisor,
+        SentinelGroup() as sentinel_group,
+        SupervisorProcess(tmp_path, sentinel_group.url, namespace, lease_s=1) as supervisor,
     ):
         first = supervisor.wait_until_it_leads()
-        guarded.master.pause()
+        sentinel_group.master.pause()
         try:
-            wait_until(lambda: guarded.current_master()[1] == guarded.replica.port, within=120)
+            wait_until(
+                lambda: sentinel_group.current_master()[1] == sentinel_group.replica.port,
+                within=120,
+            )
 
             assert supervisor.wait_until_it_leads(times=2) > first
         finally:
-            guarded.master.resume()
+            sentinel_group.master.resume()
 
 
 def test_leader_serves_every_shard_of_a_cluster(
@@ -125,15 +128,15 @@ def test_leader_serves_every_shard_of_a_cluster(
     """Each shard knows the epoch, and expired claims are reclaimed."""
     url = f"{cluster.url}?shards=4"
     with open_engine(url, namespace=namespace) as engine:
-        desks = [ShardClient(engine, shard_index) for shard_index in range(4)]
-        ids = [shard.enqueue(id=new_id(shard.shard)) for shard in desks]
-        for shard in desks:
+        shards = [ShardClient(engine, shard_index) for shard_index in range(4)]
+        ids = [shard.enqueue(id=new_id(shard.shard)) for shard in shards]
+        for shard in shards:
             shard.expire_leases(shard.claim_only())
         with SupervisorProcess(tmp_path, url, namespace, lease_s=60) as supervisor:
             epoch = supervisor.wait_until_it_leads()
 
-            wait_until(lambda: all(desks[0].state(task_id) == "ready" for task_id in ids))
-            wait_until(lambda: [known(shard) for shard in desks] == [epoch] * 4)
+            wait_until(lambda: all(shards[0].state(task_id) == "ready" for task_id in ids))
+            wait_until(lambda: [known(shard) for shard in shards] == [epoch] * 4)
 
 
 def known(shard: ShardClient) -> int:
@@ -174,7 +177,7 @@ def election(
 
 async def two_shards(url: str, namespace: str) -> AsyncEngine:
     """Return an engine with two shards, both on the server at `url`."""
-    engine = await open_async_engine(url, namespace=namespace, patience_s=0.5)
+    engine = await open_async_engine(url, namespace=namespace, redis_timeout_s=0.5)
     engine.shards = 2
     return engine
 

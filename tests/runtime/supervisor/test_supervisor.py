@@ -173,13 +173,13 @@ def test_leader_reclaims_and_promotes_tasks_without_any_worker(
     shard: ShardClient, new_supervisor: NewSupervisor
 ) -> None:
     """The tasks are ready when workers are back."""
-    lapsed, scheduled = shard.enqueue(), shard.enqueue(delay=60)
+    expired, scheduled = shard.enqueue(), shard.enqueue(delay=60)
     shard.expire_leases(shard.claim_only())
     shard.make_due(scheduled)
 
     new_supervisor()
 
-    wait_until(lambda: {shard.state(lapsed), shard.state(scheduled)} == {"ready"})
+    wait_until(lambda: {shard.state(expired), shard.state(scheduled)} == {"ready"})
 
 
 def test_claim_is_reclaimed_when_its_lease_expires(
@@ -247,13 +247,13 @@ def test_workers_reclaim_and_promote_tasks_without_a_supervisor(
 ) -> None:
     """The leader only does it sooner."""
     new_supervisor(lease_s=1).signal(signal.SIGKILL)
-    lapsed, scheduled = (shard.enqueue("echo", {"text": "hi"}, delay=at) for at in (0, 60))
+    expired, scheduled = (shard.enqueue("echo", {"text": "hi"}, delay=at) for at in (0, 60))
     shard.expire_leases(shard.claim_only(served=["echo"], claimant="gone/1:a"))
     shard.make_due(scheduled)
 
     new_worker(beat_s=0.2, lease_s=1)
 
-    wait_until(lambda: {shard.state(lapsed), shard.state(scheduled)} == {"succeeded"})
+    wait_until(lambda: {shard.state(expired), shard.state(scheduled)} == {"succeeded"})
     wait_until(lambda: leader(shard) is None, what="the last lease to end")
 
 

@@ -83,7 +83,7 @@ def test_killed_worker_is_suspect_and_then_dead(
     new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
 ) -> None:
     """Parent and children are killed, so none can report it."""
-    new_supervisor(zone="office")
+    new_supervisor(zone="control")
     new_worker(name="stays", zone="a", **FAST)
     doomed = new_worker(name="dies", zone="a", **FAST)
     wait_for_event(client, "worker-joined", times=2)
@@ -110,7 +110,7 @@ def test_suspended_worker_returns_with_a_new_incarnation(
     new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
 ) -> None:
     """The reply to its next heartbeat says that it was declared dead."""
-    new_supervisor(zone="office")
+    new_supervisor(zone="control")
     new_worker(name="stays", zone="a", **FAST)
     paused = new_worker(name="sleeps", zone="a", concurrency=1, **FAST)
     wait_for_event(client, "worker-joined", times=2)
@@ -133,7 +133,7 @@ def test_partition_is_detected_and_healed(
 ) -> None:
     """While most workers are cut off, the others accept no new tasks."""
     proxy = new_proxy()
-    new_supervisor(zone="office", on_minority="read-only")
+    new_supervisor(zone="control", on_minority="read-only")
     new_worker(name="here", zone="a", **FAST)
     away = [new_worker(proxy.url, name=f"away{n}", zone="b", **FAST) for n in range(2)]
     wait_for_event(client, "worker-joined", times=3)
@@ -181,7 +181,7 @@ def test_outage_of_redis_is_reported_without_suspecting_workers(
     server = new_server()
     settings = {"zone": "a", "beat_s": 1.5, "health_port": 0}
     workers = [new_worker(server.url, name=f"w{n}", **settings) for n in range(2)]
-    supervisor = new_supervisor(server.url, zone="office", **SHORT)
+    supervisor = new_supervisor(server.url, zone="control", **SHORT)
     with connect(server.url, namespace=namespace, redis_timeout=120) as client:
         wait_for_event(client, "worker-joined", times=2)
 
@@ -214,7 +214,7 @@ def test_supervisor_that_was_cut_off_suspects_no_worker(
 ) -> None:
     """The workers sent heartbeats meanwhile, and the event names the supervisor."""
     proxy = new_proxy()
-    supervisor = new_supervisor(proxy.url, zone="office", **SHORT)
+    supervisor = new_supervisor(proxy.url, zone="control", **SHORT)
     new_worker(name="w", zone="a", **FAST)
     wait_for_event(client, "worker-joined")
 
@@ -244,11 +244,11 @@ def test_new_leader_continues_with_the_known_workers(
     new_worker: NewWorker, new_supervisor: NewSupervisor, client: Client
 ) -> None:
     """No worker joins twice, and dead workers are still noticed."""
-    first = new_supervisor(zone="office", **SHORT)
+    first = new_supervisor(zone="control", **SHORT)
     doomed = new_worker(name="dies", zone="a", **FAST)
     new_worker(name="stays", zone="a", **FAST)
     wait_for_event(client, "worker-joined", times=2)
-    second = new_supervisor(zone="office", **SHORT)
+    second = new_supervisor(zone="control", **SHORT)
 
     first.signal_all(signal.SIGKILL)
     second.wait_until_it_leads()
@@ -263,7 +263,7 @@ def test_operator_makes_the_fleet_read_only_and_writable_again(
 ) -> None:
     """Running tasks are finished, and no new one starts meanwhile."""
     gate = tmp_path / "gate"
-    new_supervisor(zone="office")
+    new_supervisor(zone="control")
     new_worker(name="w", zone="a", **FAST)
     running = client.tasks.enqueue("gated", {"path": str(gate)})
     wait_until(lambda: started(gate), what="the start")

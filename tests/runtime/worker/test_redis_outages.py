@@ -58,7 +58,7 @@ def test_restart_of_redis_does_not_affect_running_tasks(
 
     assert [handle.result(timeout=60) for handle in handles] == [1, 1, 1]
     assert len(started(gate)) == 3
-    assert not {"lapsed", "released", "crashed"} & set(kinds(client, handles[0].id))
+    assert not {"lease-expired", "released", "crashed"} & set(kinds(client, handles[0].id))
 
 
 def test_result_is_delivered_after_the_outage(

@@ -64,5 +64,5 @@ def test_invalid_file_descriptor_is_refused(tmp_path: Path) -> None:
             SpawnerLink(fds, on_exit=lambda: None).watch()
 
         for fds in ((file.fileno(),), (999,)):
-            with pytest.raises(InvalidOption, match="--tether"):
+            with pytest.raises(InvalidOption, match="--spawner-fds"):
                 asyncio.run(watch(*fds))

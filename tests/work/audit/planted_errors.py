@@ -15,9 +15,9 @@ from tests.work.wait_helpers import suspended_task, wait
 UNKNOWN_ID = "0000000000000000000000"
 
 
-def run_audit(shard: ShardClient, *, look: bool = False) -> AuditReport:
-    """One audit of the desk's shard."""
-    (last,) = deque(run(shard.engine, look=look), maxlen=1)
+def run_audit(shard: ShardClient, *, dry_run: bool = False) -> AuditReport:
+    """One audit of the shard."""
+    (last,) = deque(run(shard.engine, dry_run=dry_run), maxlen=1)
     return last
 
 

@@ -20,7 +20,7 @@ class AuditedMachine(QueueMachine):
 
     def indexes_are_right(self) -> None:
         """The audit of the product finds nothing either."""
-        for report in run(self.engine, look=False):
+        for report in run(self.engine, dry_run=False):
             assert report.findings == []
 
 
@@ -49,7 +49,7 @@ class BackgroundAudits:
         try:
             with open_engine(url, namespace=namespace) as engine:
                 while not (self.reports and self._over.is_set()):
-                    *_, last = run(engine, look=False)
+                    *_, last = run(engine, dry_run=False)
                     self.reports.append(last)
         except BaseException as error:  # noqa: BLE001 - shown by the test
             self.failure = error

@@ -10,8 +10,7 @@ from coordq.work.flow import store
 from coordq.work.flow.plan import PlannedStep
 from tests.work.audit.planted_errors import run_audit
 from tests.work.audit.test_no_false_repairs import BackgroundAudits
-from tests.work.flow_client import NODES, FlowClient, after
-from tests.work.flow_client import step as node
+from tests.work.flow_client import STEP_TASK_NAMES, FlowClient, after, step
 from tests.work.shard_client import ShardClient
 from tests.work.wait_helpers import resolve, send_signal_page, suspend, wait
 
@@ -27,14 +26,14 @@ def random_flow(dice: random.Random, amount: int) -> list[PlannedStep]:
         kind = dice.choice(("task", "task", "task", "approval", "signal"))
         name = {"task": "job"}.get(kind, f"coordq.{kind}")
         signal = "go" if kind == "signal" else ""
-        made.append(node(f"n{number}", *edges, name=name, kind=kind, signal=signal))
+        made.append(step(f"n{number}", *edges, name=name, kind=kind, signal=signal))
     return made
 
 
-def step(flows: FlowClient, dice: random.Random) -> bool:
+def random_action(flows: FlowClient, dice: random.Random) -> bool:
     """Change a flow in some way. Returns False when nothing is left to do."""
     shard = flows.shard
-    held = shard.claim(dice.randint(1, 4), served=NODES).claims
+    held = shard.claim(dice.randint(1, 4), served=STEP_TASK_NAMES).claims
     for claim in held:
         how = dice.choice(("succeeded", "succeeded", "failed", "cancelled", "retry", "wait"))
         if how == "wait":
@@ -66,19 +65,19 @@ def test_an_audit_after_each_step_of_a_flow_finds_nothing(shard: ShardClient, se
     dice = random.Random(seed)
     flows = FlowClient(shard)
     made = flows.start(*random_flow(dice, 14))
-    assert run_audit(shard, look=True).findings == []
+    assert run_audit(shard, dry_run=True).findings == []
 
     for _ in range(2):
         while flows.outcome(made) == "running":
-            assert step(flows, dice), "something goes on as long as the flow does"
-            assert run_audit(shard, look=True).findings == []
+            assert random_action(flows, dice), "something goes on as long as the flow does"
+            assert run_audit(shard, dry_run=True).findings == []
         nonce = store.new_retry_id()
         if flows.outcome(made) == "succeeded":
             break
         while shard.run(store.retry(made.id, retry_id=nonce, limit=3)).more:
-            assert run_audit(shard, look=True).findings == []
+            assert run_audit(shard, dry_run=True).findings == []
     while flows.outcome(made) == "running":
-        assert step(flows, dice)
+        assert random_action(flows, dice)
 
 
 def test_audits_during_changes_of_flows_repair_nothing(shard: ShardClient, redis_url: str) -> None:
@@ -90,7 +89,7 @@ def test_audits_during_changes_of_flows_repair_nothing(shard: ShardClient, redis
         for _ in range(2):
             made = flows.start(*random_flow(dice, 30))
             while flows.outcome(made) == "running":
-                assert step(flows, dice)
+                assert random_action(flows, dice)
 
     BackgroundAudits(redis_url, shard.engine.namespace).during(work)
-    assert run_audit(shard, look=True).findings == []
+    assert run_audit(shard, dry_run=True).findings == []

@@ -70,7 +70,7 @@ def test_a_large_queue_that_changes_is_left_for_later(shard: ShardClient) -> Non
     """Pages of different times cannot be added up."""
     fill(shard, LARGE)
     shard.execute("HINCRBY", shard.key("queue:default"), "ready", 3)
-    steps = run(shard.engine, look=False)
+    steps = run(shard.engine, dry_run=False)
 
     while (report := next(steps)) and report.unsettled == []:
         shard.finish_one(shard.claim_only(), "succeeded")
@@ -87,7 +87,7 @@ def test_running_tasks_of_a_changing_queue_are_counted(shard: ShardClient) -> No
     shard.execute("HINCRBY", shard.key("queue:default"), "running", 3)
 
     found = [
-        found_errors(report) for report in run(shard.engine, look=False) if shard.claim_only()
+        found_errors(report) for report in run(shard.engine, dry_run=False) if shard.claim_only()
     ][-1]
 
     assert [wrong.split()[0] for _, wrong in found] == ["running"]
@@ -100,7 +100,7 @@ def test_a_small_queue_is_counted_in_one_step(shard: ShardClient) -> None:
     shard.execute("HINCRBY", shard.key("queue:tiny"), "ready", 3)
 
     found = [
-        found_errors(report) for report in run(shard.engine, look=False) if shard.claim_only()
+        found_errors(report) for report in run(shard.engine, dry_run=False) if shard.claim_only()
     ][-1]
 
     assert found == [("tiny", "ready was booked as 4, and is 1")]

@@ -42,7 +42,7 @@ def test_a_dry_run_reports_and_changes_nothing(shard: ShardClient, name: str) ->
     expected = PLANTED_ERRORS[name](shard, fill_shard(shard))
     before = shard.dump()
 
-    found = run_audit(shard, look=True)
+    found = run_audit(shard, dry_run=True)
 
     assert found_errors(found) == [expected]
     assert shard.dump() == before

@@ -19,10 +19,10 @@ Case = Callable[[ShardClient], tuple[Call[Any], Check]]
 CASES: dict[str, Case] = {}
 
 
-def case(scene: Case) -> Case:
+def case(build: Case) -> Case:
     """A call whose reply gets lost, and what must be true afterwards."""
-    CASES[scene.__name__] = scene
-    return scene
+    CASES[build.__name__] = build
+    return build
 
 
 @case
@@ -184,7 +184,7 @@ def reclaim_expired(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.expire_leases(held)
 
     def check(_: Any) -> None:
-        assert (shard.task(held.id).crashes, shard.queue().lapsed) == (1, 1)
+        assert (shard.task(held.id).crashes, shard.queue().reclaimed) == (1, 1)
 
     return work_heartbeat.reclaim_expired(0), check
 

@@ -1,4 +1,4 @@
-"""Cases of lost replies for the scripts that the leader calls; see scenes.py."""
+"""Lost-reply cases for the scripts that the leader calls; see lost_reply_cases.py."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def release_worker_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
     task_id = shard.enqueue()
     shard.claim_only()
 
-    def check(buried: Any) -> None:
-        assert buried == heartbeat.ReleasedPage(0, 0)
+    def check(page: Any) -> None:
+        assert page == heartbeat.ReleasedPage(0, 0)
         assert (shard.task(task_id).crashes, shard.queue().ready, shard.queue().running) == (
             1,
             1,
@@ -62,8 +62,8 @@ def drifted(shard: ShardClient) -> None:
     shard.execute("HINCRBY", shard.key("queue:default"), "ready", 3)
 
 
-def told_once(shard: ShardClient) -> Check:
-    """What was repaired was right when it was looked at again, and told once."""
+def reported_once(shard: ShardClient) -> Check:
+    """The repetition finds nothing to repair, and the repair is reported once."""
 
     def check(_: Any) -> None:
         assert [event.kind for event in shard.events()].count("repaired") == 1
@@ -78,7 +78,7 @@ def repair_inconsistency(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.enqueue()
     shard.execute("DEL", shard.key("queues"))
 
-    return checks.repair_inconsistency(0, [("queue", "default")]), told_once(shard)
+    return checks.repair_inconsistency(0, [("queue", "default")]), reported_once(shard)
 
 
 @case
@@ -86,7 +86,7 @@ def recount_queue(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It is corrected once."""
     drifted(shard)
 
-    return checks.recount_queue(0, ["default"]), told_once(shard)
+    return checks.recount_queue(0, ["default"]), reported_once(shard)
 
 
 @case
@@ -107,4 +107,4 @@ def set_queue_counters(shard: ShardClient) -> tuple[Call[Any], Check]:
     token = shard.run(checks.count_queue_page(0, "default", "due", "", "0")).token
     sums = {"ready": 1, "scheduled": 0, "running": 0, "bytes": shard.queue().bytes}
 
-    return checks.set_queue_counters(0, "default", token, sums), told_once(shard)
+    return checks.set_queue_counters(0, "default", token, sums), reported_once(shard)

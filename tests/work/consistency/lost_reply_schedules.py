@@ -1,4 +1,4 @@
-"""Cases of lost replies for the scripts of schedules; see scenes.py."""
+"""Lost-reply cases for the scripts of schedules; see lost_reply_cases.py."""
 
 from __future__ import annotations
 

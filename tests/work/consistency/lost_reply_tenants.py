@@ -1,4 +1,4 @@
-"""Cases of lost replies for tenants; see scenes.py."""
+"""Lost-reply cases for tenants; see lost_reply_cases.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cases of lost replies for checkpoints, waits and flows; see scenes.py."""
+"""Lost-reply cases for checkpoints, waits and flows; see lost_reply_cases.py."""
 
 from __future__ import annotations
 

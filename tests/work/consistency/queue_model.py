@@ -23,7 +23,7 @@ class TaskModel:
     order: TaskRequest
     state: TaskState
     attempt: int = 0
-    strikes: int = 0
+    crashes: int = 0
     fence: int = 0
     asked: str = ""
     """x: it is to be cancelled, k: over its total timeout."""
@@ -104,7 +104,7 @@ class ModelMachine(RuleBasedStateMachine):
             model.set_state(TaskState.RUNNING)
             model.attempt += 1
             model.fence = each.fence
-            assert (each.attempt, each.crashes) == (model.attempt, model.strikes)
+            assert (each.attempt, each.crashes) == (model.attempt, model.crashes)
             assert (each.version, each.args) == (model.version, model.order.args)
             self.held.append(each)
 
@@ -121,7 +121,7 @@ class ModelMachine(RuleBasedStateMachine):
         for task_id, model in self.tasks.items():
             task = self.shard.task(task_id)
             assert (task.state, task.version) == (model.state, model.version)
-            assert (task.attempt, task.crashes) == (model.attempt, model.strikes)
+            assert (task.attempt, task.crashes) == (model.attempt, model.crashes)
             assert task.fence == model.fence
 
     @invariant()

@@ -19,14 +19,20 @@ import tests.work.consistency.lost_reply_waits  # noqa: F401 - they register the
 from coordq.engine import scripts
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.work import enqueue as ordering
-from tests.lost import ENGINES, all_calls, has_one_effect, lose, untried
+from tests.lost_reply import (
+    ENGINES,
+    all_calls,
+    assert_one_effect,
+    drop_next_reply,
+    uncovered_scripts,
+)
 from tests.proxy import LossyProxy
 from tests.work.consistency.lost_reply_cases import CASES
 from tests.work.shard_client import ShardClient, task_requests
 
 
 @pytest.fixture
-def far(proxy: LossyProxy, namespace: str) -> Iterator[Engine]:
+def proxied(proxy: LossyProxy, namespace: str) -> Iterator[Engine]:
     """An engine behind a proxy that loses replies."""
     with open_engine(proxy.url, namespace=namespace) as engine:
         yield engine
@@ -38,12 +44,12 @@ def test_a_lost_reply_has_one_effect(
     shard: ShardClient, proxy: LossyProxy, name: str, kind: str
 ) -> None:
     """The engine repeats the call by itself."""
-    has_one_effect(CASES, name, shard, proxy, kind)
+    assert_one_effect(CASES, name, shard, proxy, kind)
 
 
 @pytest.mark.parametrize("name", ["enqueue", "claim_two", "finish_and_claim"])
 def test_a_lost_request_is_sent_again(
-    shard: ShardClient, proxy: LossyProxy, far: Engine, name: str
+    shard: ShardClient, proxy: LossyProxy, proxied: Engine, name: str
 ) -> None:
     """The caller cannot tell it from a lost reply."""
     call, check = CASES[name](shard)
@@ -51,7 +57,7 @@ def test_a_lost_request_is_sent_again(
     shard.execute("SCRIPT", "LOAD", script.source)
     proxy.drop_request(script.sha.encode())
 
-    answer = far.run(call)
+    answer = proxied.run(call)
 
     if name != "finish_and_claim":
         check(answer)
@@ -61,18 +67,18 @@ def test_a_lost_request_is_sent_again(
 
 def test_every_script_of_the_package_has_a_case(shard: ShardClient) -> None:
     """A new script has to pass the same test."""
-    assert untried(CASES, shard, "work", "flow", "limit") == set()
+    assert uncovered_scripts(CASES, shard, "work", "flow", "limit") == set()
 
 
 def test_several_calls_survive_a_lost_reply(
-    shard: ShardClient, proxy: LossyProxy, far: Engine
+    shard: ShardClient, proxy: LossyProxy, proxied: Engine
 ) -> None:
     """run_many has sent more calls after the one whose reply is lost."""
     batches = [task_requests(50) for _ in range(6)]
     calls = [ordering.enqueue_many(batch, on_full="wait") for batch in batches]
-    lose(shard, proxy, calls[0])
+    drop_next_reply(shard, proxy, calls[0])
 
-    receipts = far.run_many(calls)
+    receipts = proxied.run_many(calls)
 
     assert [receipt.id for each in receipts for receipt in each] == [
         each.id for batch in batches for each in batch

@@ -31,7 +31,7 @@ from tests.servers import Server
 from tests.work.consistency.queue_model import QUEUES, ModelMachine, TaskModel
 from tests.work.shard_client import claim_request, error_body, task_request
 
-STRIKES_MAX = 3
+CRASHES_MAX = 3
 AFTER = {"release": TaskState.READY, "suspend": TaskState.SUSPENDED}
 REFUNDED = {"snooze", "rate-limited", "release", "suspend"}
 BODIES = {"suspend": b'{"kind":"approval","key":"k"}', "rate-limited": b"remote"}
@@ -203,14 +203,14 @@ class QueueMachine(ModelMachine):
         called_off = [each for each in members if each in running and running[each].asked]
         assert list(beaten.cancelled) == called_off
 
-    @rule(number=any_of, crash=st.sampled_from(("lapse", "crash", "shutdown")))
+    @rule(number=any_of, crash=st.sampled_from(("reclaim", "crash", "shutdown")))
     def lose(self, number: int, crash: str) -> None:
         """Let a claim end without an outcome."""
         model = self.pick(number, TaskState.RUNNING)
         if model is None:
             return
         claim = self.claim_of(model)
-        if crash == "lapse":
+        if crash == "reclaim":
             self.shard.execute("ZREM", self.shard.key("workers"), "w1")
             self.shard.execute("DEL", self.shard.key("reclaim-grace"))
             self.shard.expire_leases(claim)
@@ -220,8 +220,8 @@ class QueueMachine(ModelMachine):
         model.attempt -= 1
         model.fence = 0
         if crash != "shutdown":
-            model.strikes += 1
-        if model.strikes >= STRIKES_MAX and not model.asked:
+            model.crashes += 1
+        if model.crashes >= CRASHES_MAX and not model.asked:
             self.end(model, TaskState.FAILED)
         else:
             self.run_again(model, TaskState.READY)
@@ -253,7 +253,7 @@ class QueueMachine(ModelMachine):
             return
         assert answer == "ok"
         model.set_state(TaskState.READY)
-        model.attempt, model.strikes, model.fence, model.asked = 0, 0, 0, ""
+        model.attempt, model.crashes, model.fence, model.asked = 0, 0, 0, ""
         if model.unique:
             self.holders.setdefault(model.unique, model.order.id)
 
@@ -358,7 +358,7 @@ def random_operations(queues: QueueMachine, dice: random.Random, steps: int) -> 
         "unique": (None, None, "u", "v"),
     }
     numbers = range(10_000)
-    menu: list[tuple[str, dict[str, Sequence[Any]]]] = [
+    common: list[tuple[str, dict[str, Sequence[Any]]]] = [
         ("enqueue", enqueue),
         ("enqueue", enqueue),
         ("enqueue_again", {"number": numbers, "together": (True, False)}),
@@ -366,7 +366,7 @@ def random_operations(queues: QueueMachine, dice: random.Random, steps: int) -> 
         ("claim_one", {"number": numbers, "stale": (False, False, True)}),
         ("finish", {"number": numbers, "kind": tuple(LETTERS), "want": range(3)}),
         ("beat", {}),
-        ("lose", {"number": numbers, "crash": ("lapse", "crash", "shutdown")}),
+        ("lose", {"number": numbers, "crash": ("reclaim", "crash", "shutdown")}),
         ("cancel", {"number": numbers}),
         ("requeue", {"number": numbers}),
         ("promote", {"number": numbers}),
@@ -379,7 +379,7 @@ def random_operations(queues: QueueMachine, dice: random.Random, steps: int) -> 
         ("limit", {"queue": QUEUES, "high": (0, 3, 6), "strict": (True, False)}),
     ]
     for _ in range(steps):
-        name, choices = dice.choice(rare if dice.random() < 0.1 else menu)
+        name, choices = dice.choice(rare if dice.random() < 0.1 else common)
         if name in {"finish", "beat"} and not queues.held:
             continue
         if name == "enqueue_again" and not queues.tasks:

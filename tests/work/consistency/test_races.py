@@ -126,8 +126,8 @@ def _mistreat(
     committed: list[tuple[str, int, str]],
     old: list[Claim],
 ) -> None:
-    fate = dice.choice(("finish", "finish", "twice", "lapse", "crash", "cancel", "retry", "beat"))
-    if fate == "lapse":
+    fate = dice.choice(("finish", "finish", "twice", "reclaim", "crash", "cancel", "retry", "beat"))
+    if fate == "reclaim":
         shard.expire_leases(held)
         old.append(held)
         return

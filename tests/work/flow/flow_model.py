@@ -1,7 +1,7 @@
-"""What becomes of a flow, worked out by a few lines of Python instead of the scripts.
+"""A model of flows in Python, which the Lua scripts are compared with.
 
-The model knows how each task that runs will end, and says how every task ends, in whatever order
-they are worked off: nothing but its parents decides about a task.
+Given the outcome that each step would have if it ran, the model computes the final state of every
+step. The order of execution does not matter: only its parents decide whether a step runs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _BY_POLICY: Final = {"fail": "lost", "skip": "skip", "continue": "met", "ignore"
 
 
 def effect(edge: Edge, ended: str, result: Any) -> str:
-    """What the end of a parent counts for its child: met, neutral, lost, skip or ignored."""
+    """The effect of a parent's outcome on its child: met, neutral, lost, skip or ignored."""
     if edge.on == "always":
         met = True
     elif ended == SKIPPED:
@@ -35,66 +35,66 @@ def effect(edge: Edge, ended: str, result: Any) -> str:
     return "met" if met else "neutral"
 
 
-def verdict(node: PlannedStep, effects: list[str]) -> str:
-    """runs, unmet or skipped."""
-    want = max(node.need, 1)
+def verdict(step: PlannedStep, effects: list[str]) -> str:
+    """Whether a step runs, is unmet or is skipped, given the effects of its edges."""
+    needed = max(step.need, 1)
     met = effects.count("met")
-    if "lost" in effects or (met < want and "ignored" in effects):
+    if "lost" in effects or (met < needed and "ignored" in effects):
         return UNMET
-    if "skip" in effects or met < want:
+    if "skip" in effects or met < needed:
         return SKIPPED
     return "runs"
 
 
 class FlowModel:
-    """A flow and the ends that its tasks would have if they ran."""
+    """A flow, and the outcomes that its steps would have if they ran."""
 
     def __init__(self, plan: FlowPlan, ends: Mapping[str, tuple[str, Any]]) -> None:
-        self.nodes = plan.steps
-        self.by_id = {node.id: node for node in plan.steps}
+        self.steps = plan.steps
+        self.by_id = {step.id: step for step in plan.steps}
         self.ends = ends
-        self.stands_for = {node.fallback: node for node in plan.steps if node.fallback}
+        self.primary_of = {step.fallback: step for step in plan.steps if step.fallback}
         self.states: dict[str, str] = {}
-        for node in plan.steps:
-            self._end(node)
+        for step in plan.steps:
+            self._end(step)
 
-    def _end(self, node: PlannedStep) -> None:
-        if node.is_fallback:
-            first = self.states[self.stands_for[node.id].id]
+    def _end(self, step: PlannedStep) -> None:
+        if step.is_fallback:
+            first = self.states[self.primary_of[step.id].id]
             runs = "runs" if first == "failed" else "cancelled" if first == "cancelled" else SKIPPED
-        elif not node.parents:
+        elif not step.parents:
             runs = "runs"
         else:
-            runs = verdict(node, [self.effect(edge) for edge in node.parents])
-        self.states[node.id] = self.ends[node.id][0] if runs == "runs" else runs
+            runs = verdict(step, [self.effect(edge) for edge in step.parents])
+        self.states[step.id] = self.ends[step.id][0] if runs == "runs" else runs
 
-    def final(self, node_id: str) -> str:
-        """The id of the task that counts for it: itself, or the alternative that took its place."""
-        node = self.by_id[node_id]
-        while self.states[node.id] == "failed" and node.fallback is not None:
-            node = self.by_id[node.fallback]
-        return node.id
+    def final(self, step_id: str) -> str:
+        """The id of the step whose outcome counts: this step, or the fallback that replaced it."""
+        step = self.by_id[step_id]
+        while self.states[step.id] == "failed" and step.fallback is not None:
+            step = self.by_id[step.fallback]
+        return step.id
 
     def effect(self, edge: Edge) -> str:
-        """What an edge counts."""
+        """The effect of an edge on its child."""
         last = self.final(edge.parent)
         return effect(edge, self.states[last], self.ends[last][1])
 
     def outcome(self) -> str:
-        """How the flow ends."""
-        return "failed" if any(self._unhandled(node) for node in self.nodes) else "succeeded"
+        """The final state of the flow."""
+        return "failed" if any(self._unhandled(step) for step in self.steps) else "succeeded"
 
-    def _unhandled(self, node: PlannedStep) -> bool:
-        state = self.states[node.id]
-        if state == SKIPPED and "ignored" in [self.effect(edge) for edge in node.parents]:
+    def _unhandled(self, step: PlannedStep) -> bool:
+        state = self.states[step.id]
+        if state == SKIPPED and "ignored" in [self.effect(edge) for edge in step.parents]:
             return True
-        if state not in FAILURES or self.final(node.id) != node.id:
+        if state not in FAILURES or self.final(step.id) != step.id:
             return False
-        edges = (edge for child in self.nodes for edge in child.parents)
-        own = [edge for edge in edges if self.final(edge.parent) == node.id]
-        return not any(self._deals_with(edge) for edge in own)
+        edges = (edge for child in self.steps for edge in child.parents)
+        own = [edge for edge in edges if self.final(edge.parent) == step.id]
+        return not any(self._handles_failure(edge) for edge in own)
 
-    def _deals_with(self, edge: Edge) -> bool:
+    def _handles_failure(self, edge: Edge) -> bool:
         counted = self.effect(edge)
-        onlooker = edge.on != "success" and edge.policy == "ignore"
-        return counted in {"lost", "ignored"} or (counted == "met" and not onlooker)
+        only_observes = edge.on != "success" and edge.policy == "ignore"
+        return counted in {"lost", "ignored"} or (counted == "met" and not only_observes)

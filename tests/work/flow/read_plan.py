@@ -1,4 +1,4 @@
-"""What a plan says, with keys in the place of ids."""
+"""Reads the plan of a flow, with the keys of steps in place of their ids."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from coordq.work.flow.flow import Flow
 from coordq.work.flow.plan import FlowPlan, PlannedStep
 
 
-def nodes(flow: Flow) -> dict[str, PlannedStep]:
-    """The planned nodes by key."""
-    return {node.key: node for node in flow.plan().steps}
+def steps_by_key(flow: Flow) -> dict[str, PlannedStep]:
+    """The planned steps by key."""
+    return {step.key: step for step in flow.plan().steps}
 
 
 def edges(plan: FlowPlan) -> set[tuple[str, str, str, str, str | None]]:
-    """(parent, child, on, policy, condition) by keys."""
-    keys = {node.id: node.key for node in plan.steps}
+    """The edges as (parent key, child key, on, policy, condition)."""
+    keys = {step.id: step.key for step in plan.steps}
     return {
-        (keys[e.parent], node.key, e.on, e.policy, e.condition.text if e.condition else None)
-        for node in plan.steps
-        for e in node.parents
+        (keys[e.parent], step.key, e.on, e.policy, e.condition.text if e.condition else None)
+        for step in plan.steps
+        for e in step.parents
     }
 
 
 def inputs(plan: FlowPlan, key: str) -> Any:
-    """What `$from` says of a node, with keys for ids."""
-    node = next(node for node in plan.steps if node.key == key)
-    text = json.dumps(json.loads(node.args).get("$from", {}))
+    """The `$from` inputs of a step, with keys in place of ids."""
+    step = next(step for step in plan.steps if step.key == key)
+    text = json.dumps(json.loads(step.args).get("$from", {}))
     for one in plan.steps:
         text = text.replace(one.id, one.key)
     return json.loads(text)

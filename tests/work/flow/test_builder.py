@@ -15,7 +15,7 @@ from coordq.work.flow.flow import Flow
 from coordq.work.flow.step import Step
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.middleware import Middleware, OutgoingTask
-from tests.work.flow.read_plan import edges, inputs, nodes
+from tests.work.flow.read_plan import edges, inputs, steps_by_key
 
 agent = Agent("auditor")
 
@@ -47,7 +47,7 @@ def test_ids_are_new_for_each_plan_and_on_the_wanted_shard() -> None:
     flow.chain("a", "b")
     first, second = flow.plan(7), flow.plan(7)
 
-    ids = [first.id, second.id, *(node.id for plan in (first, second) for node in plan.steps)]
+    ids = [first.id, second.id, *(step.id for plan in (first, second) for step in plan.steps)]
     assert len(set(ids)) == 6
     assert {(is_id(one), shard_of(one)) for one in ids} == {(True, 7)}
     assert first.shard == 7
@@ -112,7 +112,7 @@ def test_need_and_first() -> None:
     three.reduce("most", need=2)
     three.reduce("any", first=1)
     three.reduce("one", first=1, cancel_losers=True)
-    planned = nodes(flow)
+    planned = steps_by_key(flow)
 
     assert (planned["most"].need, planned["most"].early) == (2, False)
     assert (planned["any"].need, planned["any"].early) == (1, True)
@@ -195,7 +195,7 @@ def test_middleware_is_called_for_tasks_of_a_flow() -> None:
     flow = Flow("f")
     flow.task(work, {"x": 1})
 
-    assert nodes(flow)["work"].template.spec.headers == {"trace": "work"}
+    assert steps_by_key(flow)["work"].template.spec.headers == {"trace": "work"}
 
 
 # -- fallbacks -------------------------------------------------------------------------------------
@@ -214,7 +214,7 @@ def test_a_fallback_has_the_arguments_of_its_task() -> None:
         ],
     )
     plan = flow.plan()
-    by_key = {node.key: node for node in plan.steps}
+    by_key = {step.key: step for step in plan.steps}
 
     assert by_key["audit"].fallback == by_key["audit.fallback"].id
     assert by_key["audit.fallback"].fallback == by_key["last"].id
@@ -236,7 +236,7 @@ def test_a_step_may_be_a_fallback() -> None:
     audited = flow.task("audit", fallback=person)
     flow.task("report", {"x": audited})
     plan = flow.plan()
-    by_key = {node.key: node for node in plan.steps}
+    by_key = {step.key: step for step in plan.steps}
 
     assert by_key["audit"].fallback == by_key["by_hand"].id
     assert by_key["by_hand"].is_fallback
@@ -266,9 +266,9 @@ def test_a_plan_puts_every_task_after_its_parents(
     plan = flow.plan()
 
     view: set[str] = set()
-    for node in plan.steps:
-        assert {edge.parent for edge in node.parents} <= view
-        view.add(node.id)
+    for step in plan.steps:
+        assert {edge.parent for edge in step.parents} <= view
+        view.add(step.id)
     assert len(plan.steps) == size
     assert {(a, b) for a, b, *_ in edges(plan)} == {(f"k{a}", f"k{b}") for a, b in pairs}
 

@@ -8,12 +8,12 @@ from coordq.errors import Conflict, FlowNotFound, StaleEpoch
 from coordq.fleet.election import publish_epoch
 from coordq.work.checkpoints import checkpoint
 from coordq.work.cleanup import ScanCursor
-from coordq.work.cleanup import cleanup as tidy
+from coordq.work.cleanup import cleanup as cleanup_tasks
 from coordq.work.finish import TaskOutcome
 from coordq.work.flow import store
 from coordq.work.flow.plan import FlowPlan
 from coordq.work.flow.status.cleanup import FlowCleanupPage
-from coordq.work.flow.status.cleanup import cleanup as sweep
+from coordq.work.flow.status.cleanup import cleanup as cleanup_flows
 from tests.work.audit.planted_errors import run_audit
 from tests.work.flow_client import FlowClient, plan, step
 from tests.work.shard_client import ShardClient
@@ -54,13 +54,13 @@ def test_an_expired_flow_is_deleted(shard: ShardClient, flows: FlowClient) -> No
     """With records, results, checkpoints, edges and dead letters."""
     submitted = ended_flow(flows)
     other = flows.start(step("only"))
-    before = shard.run(sweep(0))
+    before = shard.run(cleanup_flows(0))
     assert before.tasks == before.flows == 0
     assert 0 < (before.due_in_ms or 0) <= 60_000
 
     expire(shard, submitted)
 
-    assert shard.run(sweep(0)) == FlowCleanupPage(tasks=2, flows=1, due_in_ms=None)
+    assert shard.run(cleanup_flows(0)) == FlowCleanupPage(tasks=2, flows=1, due_in_ms=None)
     assert remaining_keys(shard, submitted) == []
     assert shard.stats().dead_letters == 0
     assert flows.outcome(other) == "running"
@@ -73,11 +73,11 @@ def test_a_large_flow_is_deleted_page_by_page(shard: ShardClient, flows: FlowCli
     flows.end(*(f"n{n}" for n in range(5)), how="failed")
     expire(shard, submitted)
 
-    assert shard.run(sweep(0, limit=2)) == FlowCleanupPage(tasks=2, flows=0, due_in_ms=0)
+    assert shard.run(cleanup_flows(0, limit=2)) == FlowCleanupPage(tasks=2, flows=0, due_in_ms=0)
     with pytest.raises(Conflict):
         shard.run(store.retry(submitted.id, retry_id=store.new_retry_id()))
-    assert shard.run(sweep(0, limit=2)) == FlowCleanupPage(tasks=2, flows=0, due_in_ms=0)
-    assert shard.run(sweep(0, limit=2)) == FlowCleanupPage(tasks=1, flows=1, due_in_ms=None)
+    assert shard.run(cleanup_flows(0, limit=2)) == FlowCleanupPage(tasks=2, flows=0, due_in_ms=0)
+    assert shard.run(cleanup_flows(0, limit=2)) == FlowCleanupPage(tasks=1, flows=1, due_in_ms=None)
     assert remaining_keys(shard, submitted) == []
 
 
@@ -87,11 +87,11 @@ def test_a_flow_that_was_not_started_is_deleted_after_an_hour(
     """Its client may have crashed."""
     submitted = plan(step("first", total_timeout=90), step("second"))
     flows.stage(submitted)
-    assert 0 < (shard.run(sweep(0)).due_in_ms or 0) <= 3_600_000
+    assert 0 < (shard.run(cleanup_flows(0)).due_in_ms or 0) <= 3_600_000
 
     expire(shard, submitted)
 
-    assert shard.run(sweep(0)) == FlowCleanupPage(tasks=2, flows=1, due_in_ms=None)
+    assert shard.run(cleanup_flows(0)) == FlowCleanupPage(tasks=2, flows=1, due_in_ms=None)
     assert remaining_keys(shard, submitted) == []
     assert shard.execute("ZCARD", shard.key("due")) == 0
     with pytest.raises(FlowNotFound):
@@ -102,9 +102,9 @@ def test_a_running_flow_is_not_deleted(shard: ShardClient, flows: FlowClient) ->
     """However long it takes."""
     submitted = flows.start(step("only"))
 
-    assert shard.run(sweep(0)).due_in_ms is None
+    assert shard.run(cleanup_flows(0)).due_in_ms is None
     shard.execute("ZADD", shard.key("flows:ended"), 1, submitted.id)  # as if the book were wrong
-    assert shard.run(sweep(0)) == FlowCleanupPage(tasks=0, flows=0, due_in_ms=None)
+    assert shard.run(cleanup_flows(0)) == FlowCleanupPage(tasks=0, flows=0, due_in_ms=None)
     assert flows.outcome(submitted) == "running"
     flows.end("only")
 
@@ -116,11 +116,11 @@ def test_a_retried_flow_is_kept(shard: ShardClient, flows: FlowClient) -> None:
     while shard.run(store.retry(submitted.id, retry_id=nonce)).more:
         pass
 
-    assert shard.run(sweep(0)).due_in_ms is None
+    assert shard.run(cleanup_flows(0)).due_in_ms is None
 
     flows.end("second")
     assert flows.outcome(submitted) == "succeeded"
-    assert shard.run(sweep(0)).due_in_ms is not None
+    assert shard.run(cleanup_flows(0)).due_in_ms is not None
 
 
 def test_a_former_leader_deletes_nothing(shard: ShardClient, flows: FlowClient) -> None:
@@ -130,12 +130,12 @@ def test_a_former_leader_deletes_nothing(shard: ShardClient, flows: FlowClient) 
     before = shard.dump()
 
     with pytest.raises(StaleEpoch):
-        shard.run(sweep(0, epoch=6))
+        shard.run(cleanup_flows(0, epoch=6))
 
     assert shard.dump() == before
 
 
-@pytest.mark.parametrize("how", ["forget", "tidy"])
+@pytest.mark.parametrize("how", ["delete", "cleanup"])
 def test_a_dead_letter_is_deleted_with_its_edges(
     shard: ShardClient, flows: FlowClient, how: str
 ) -> None:
@@ -145,12 +145,12 @@ def test_a_dead_letter_is_deleted_with_its_edges(
     flows.end("first", how="failed")
     assert shard.execute("EXISTS", shard.key(f"children:{first.id}")) == 1
 
-    if how == "forget":
+    if how == "delete":
         shard.delete(first.id)
     else:
         shard.execute("ZADD", shard.key("dead"), 1, first.id)
-        shard.run(tidy(0, ScanCursor(), dead_ms=1))
+        shard.run(cleanup_tasks(0, ScanCursor(), dead_ms=1))
 
     assert [name for name in shard.keys_of_shard() if name.endswith(first.id)] == []
     assert flows.outcome(submitted) == "failed"
-    assert run_audit(shard, look=True).findings == []
+    assert run_audit(shard, dry_run=True).findings == []

@@ -14,7 +14,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coordq.engine import scripts
-from coordq.work.flow.condition import parse
+from coordq.work.flow.condition_parser import parse
 from tests.work.flow.condition_eval import evaluate
 
 LONGEST = 8192

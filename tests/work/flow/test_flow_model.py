@@ -25,9 +25,9 @@ Ends = dict[str, tuple[str, Any]]
 @st.composite
 def flows_with_outcomes(draw: st.DrawFn) -> tuple[FlowPlan, Ends]:
     """A flow of up to eight tasks with fallbacks, and the outcome of each task."""
-    nodes: list[PlannedStep] = []
+    steps: list[PlannedStep] = []
     for at in range(draw(st.integers(1, 8))):
-        chosen = draw(st.lists(st.sampled_from(nodes), max_size=4, unique_by=id)) if nodes else []
+        chosen = draw(st.lists(st.sampled_from(steps), max_size=4, unique_by=id)) if steps else []
         edges = [
             after(
                 parent,
@@ -38,12 +38,12 @@ def flows_with_outcomes(draw: st.DrawFn) -> tuple[FlowPlan, Ends]:
             for parent in chosen
         ]
         want = draw(st.integers(0, len(edges)))
-        nodes.append(step(f"n{at}", *edges, need=want))
+        steps.append(step(f"n{at}", *edges, need=want))
         for spare in range(draw(st.sampled_from((0, 0, 0, 1, 2)))):
-            nodes.append(step(f"n{at}spare{spare}", is_fallback=True))
-            nodes[-2] = replace(nodes[-2], fallback=nodes[-1].id)
-    ends = {each.id: draw(outcome()) for each in nodes}
-    return plan(*nodes), ends
+            steps.append(step(f"n{at}spare{spare}", is_fallback=True))
+            steps[-2] = replace(steps[-2], fallback=steps[-1].id)
+    ends = {each.id: draw(outcome()) for each in steps}
+    return plan(*steps), ends
 
 
 def outcome() -> st.SearchStrategy[tuple[str, Any]]:

@@ -35,18 +35,18 @@ def plan_of(folder: Path, text: str, **given: str) -> FlowPlan:
 
 def edges(plan: FlowPlan, key: str) -> set[tuple[str, str]]:
     """Parent and outcome of the edges into a step."""
-    keys = {node.id: node.key for node in plan.steps}
-    node = next(one for one in plan.steps if one.key == key)
-    return {(keys[edge.parent], edge.on) for edge in node.parents}
+    keys = {step.id: step.key for step in plan.steps}
+    step = next(one for one in plan.steps if one.key == key)
+    return {(keys[edge.parent], edge.on) for edge in step.parents}
 
 
 def sources(plan: FlowPlan, key: str) -> dict[str, object]:
     """The inputs of a step, with keys for ids."""
-    keys = {node.id: node.key for node in plan.steps}
-    node = next(one for one in plan.steps if one.key == key)
-    text = json.dumps(json.loads(node.args).get("$from", {}))
-    for node_id, name in keys.items():
-        text = text.replace(node_id, name)
+    keys = {step.id: step.key for step in plan.steps}
+    step = next(one for one in plan.steps if one.key == key)
+    text = json.dumps(json.loads(step.args).get("$from", {}))
+    for step_id, name in keys.items():
+        text = text.replace(step_id, name)
     found: dict[str, object] = json.loads(text)
     return found
 
@@ -75,15 +75,15 @@ tasks:
 """,
         host="web-1",
     )
-    nodes = {node.key: node for node in plan.steps}
+    steps = {step.key: step for step in plan.steps}
 
-    assert {key for key in nodes if key.startswith("out.")} == {
+    assert {key for key in steps if key.startswith("out.")} == {
         f"out.{one}" for one in ("render", "render.fallback", "pages", "upload", "log")
     }
     assert edges(plan, "out.render") == {("audit", "success")}
-    assert json.loads(nodes["out.render"].args)["to"] == "web-1"
-    assert nodes["out.upload"].template.spec.queue == "web"
-    assert nodes["tell"].template.spec.queue == "audits"
+    assert json.loads(steps["out.render"].args)["to"] == "web-1"
+    assert steps["out.upload"].template.spec.queue == "web"
+    assert steps["tell"].template.spec.queue == "audits"
     assert sources(plan, "tell") == {"url": "out.upload"}
     assert sources(plan, "count") == {"pages": "out.pages*", "first": "out.render/pages/0"}
     assert edges(plan, "close") == {("out.upload", "success"), ("out.log", "success")}
@@ -110,11 +110,11 @@ tasks:
 returns: deep.again.look
 """,
     )
-    nodes = {node.key: node for node in plan.steps}
+    steps = {step.key: step for step in plan.steps}
 
-    assert set(nodes) == {"deep.look", "deep.again.look", "tell"}
-    spec = nodes["deep.again.look"].template.spec
-    assert (spec.queue, spec.max_attempts, nodes["tell"].template.spec.max_attempts) == (
+    assert set(steps) == {"deep.look", "deep.again.look", "tell"}
+    spec = steps["deep.again.look"].template.spec
+    assert (spec.queue, spec.max_attempts, steps["tell"].template.spec.max_attempts) == (
         "audits",
         2,
         7,

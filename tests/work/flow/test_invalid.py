@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coordq.errors import InvalidFlow, InvalidInput
-from coordq.work.flow.condition import parse
+from coordq.work.flow.condition_parser import parse
 from coordq.work.flow.file.parser import parse_file
 from coordq.work.flow.flow import Flow
 from coordq.work.flow.plan import EDGES_INTO_MAX

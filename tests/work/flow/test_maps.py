@@ -18,7 +18,7 @@ from coordq.work.flow.plan import Edge, FlowPlan
 from coordq.work.flow.result_refs import ParentOutcome, fill, ids_in
 from coordq.work.handlers.agent import Agent
 from tests.work.flow.condition_eval import evaluate
-from tests.work.flow.read_plan import edges, inputs, nodes
+from tests.work.flow.read_plan import edges, inputs, steps_by_key
 
 agent = Agent("auditor")
 
@@ -37,7 +37,7 @@ def test_a_map_creates_a_task_for_each_item() -> None:
     plan = flow.plan()
 
     assert [step.key for step in parts] == ["part.0", "part.1", "part.2"]
-    assert [json.loads(node.args)["x"] for node in plan.steps[:3]] == ["a", "b", "c"]
+    assert [json.loads(step.args)["x"] for step in plan.steps[:3]] == ["a", "b", "c"]
     assert inputs(plan, "sum") == {"found": ["part.0", "part.1", "part.2"]}
     assert len(edges(plan)) == 3
 
@@ -47,7 +47,7 @@ def test_a_map_over_an_empty_list() -> None:
     flow = Flow("f")
     flow.map("part", [], into="x").reduce("sum")
 
-    assert json.loads(nodes(flow)["sum"].args) == {"parts": []}
+    assert json.loads(steps_by_key(flow)["sum"].args) == {"parts": []}
 
 
 def test_two_maps_of_one_task_have_different_keys() -> None:
@@ -147,7 +147,7 @@ def test_exactly_one_condition_of_a_branch_holds(score: float, flagged: bool) ->
         flow.task("a"), ("score > 0.8", "b"), ("flagged or score < 0.2", "c"), otherwise="d"
     )
     result = {"score": score, "flagged": flagged}
-    ways = [node.parents[0].condition for node in flow.plan().steps if node.parents]
+    ways = [step.parents[0].condition for step in flow.plan().steps if step.parents]
 
     assert [way is not None and evaluate(way.tree, result) for way in ways].count(True) == 1
 
@@ -167,10 +167,10 @@ def test_skipped_cases_are_null_inputs() -> None:
 def expand(flow: Flow, key: str, over: Any) -> tuple[FlowPlan, Expansion]:
     """The tasks that a dynamic map creates from a list."""
     plan = flow.plan()
-    node = next(node for node in plan.steps if node.key == key)
-    args = json.loads(node.args)
+    step = next(step for step in plan.steps if step.key == key)
+    args = json.loads(step.args)
     found = {one: ParentOutcome("succeeded", over) for one in ids_in(args)}
-    return plan, expansion(node.id, fill(args, found))
+    return plan, expansion(step.id, fill(args, found))
 
 
 def test_a_dynamic_map_creates_its_tasks_later() -> None:
@@ -182,14 +182,14 @@ def test_a_dynamic_map_creates_its_tasks_later() -> None:
     checked.reduce("sum", if_failed="continue")
     flow.task("later", after=checked, on="always")
     plan, submitted = expand(flow, "check", ["a", "b"])
-    ids = {node.key: node.id for node in plan.steps}
+    ids = {step.key: step.id for step in plan.steps}
 
-    assert [node.key for node in submitted.steps] == ["check.0", "check.1"]
-    assert [json.loads(node.args) for node in submitted.steps] == [
+    assert [step.key for step in submitted.steps] == ["check.0", "check.1"]
+    assert [json.loads(step.args) for step in submitted.steps] == [
         {"file": "a", "$from": {"seed": ids["seed"]}},
         {"file": "b", "$from": {"seed": ids["seed"]}},
     ]
-    assert {(node.template.spec.queue, node.delay_ms) for node in submitted.steps} == {("q", 2000)}
+    assert {(step.template.spec.queue, step.delay_ms) for step in submitted.steps} == {("q", 2000)}
     assert submitted.edges == (
         *((ids["sum"], Edge(one, "success", "continue")) for one in submitted.result),
         *((ids["later"], Edge(one, "always", "fail")) for one in submitted.result),
@@ -206,7 +206,7 @@ def test_a_repeated_map_creates_the_same_tasks() -> None:
     first, again = expansion(plan.steps[1].id, args), expansion(plan.steps[1].id, args)
 
     assert first == again
-    assert len({*first.result, *(node.id for node in plan.steps)}) == 4
+    assert len({*first.result, *(step.id for step in plan.steps)}) == 4
     assert {shard_of(one) for one in first.result} == {plan.shard}
 
 
@@ -217,7 +217,7 @@ def test_items_can_be_arguments() -> None:
     flow.map(audit, source["todo"], {"depth": 1})
     _, submitted = expand(flow, "audit", {"todo": [{"path": "p"}, {"path": "q", "depth": 2}]})
 
-    assert [json.loads(node.args) for node in submitted.steps] == [
+    assert [json.loads(step.args) for step in submitted.steps] == [
         {"depth": 1, "path": "p"},
         {"depth": 2, "path": "q"},
     ]
@@ -227,9 +227,9 @@ def test_need_counts_the_tasks_of_a_dynamic_map() -> None:
     """The map itself must always succeed."""
     flow = Flow("f")
     flow.map("check", flow.task("list"), into="file").reduce("sum", first=3)
-    node = nodes(flow)["sum"]
+    step = steps_by_key(flow)["sum"]
 
-    assert (node.need, node.early, node.parents[0].policy) == (4, True, "fail")
+    assert (step.need, step.early, step.parents[0].policy) == (4, True, "fail")
 
 
 @pytest.mark.parametrize(

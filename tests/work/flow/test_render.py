@@ -210,13 +210,13 @@ def test_pictures_are_reproducible() -> None:
 def test_a_submitted_flow_looks_like_its_plan() -> None:
     """With states. Edges from the flow itself are not shown."""
     flow = "0" * 22
-    nodes = (
+    steps = (
         StepView("a" * 22, "a", "a", "q", state="failed", fallback="b" * 22),
         StepView("b" * 22, "b", "b", "q", state="running"),
         StepView("c" * 22, "c", "c", "q"),
     )
     edges = (EdgeView(flow, "a" * 22), EdgeView("a" * 22, "c" * 22, condition="x > 1"))
-    view = replace(VIEW, id=flow, steps=nodes, edges=edges)
+    view = replace(VIEW, id=flow, steps=steps, edges=edges)
 
     assert text(graph_of_view(view)).splitlines() == [
         "✗ a",
@@ -229,7 +229,7 @@ def test_a_dynamic_map_is_the_parent_of_its_tasks() -> None:
     """Its children are below these tasks."""
     maker, last = "a" * 22, "b" * 22
     children = [child_id(maker, str(at)) for at in range(7)]
-    nodes = (
+    steps = (
         StepView(maker, "check", "coordq.expand", "q", state="succeeded"),
         StepView(last, "sum", "sum", "q"),
         *(
@@ -238,7 +238,7 @@ def test_a_dynamic_map_is_the_parent_of_its_tasks() -> None:
         ),
     )
     edges = (EdgeView(maker, last), *(EdgeView(one, last) for one in children))
-    view = replace(VIEW, steps=nodes, edges=edges)
+    view = replace(VIEW, steps=steps, edges=edges)
 
     assert text(graph_of_view(view)).splitlines() == [
         "✓ check (map)",

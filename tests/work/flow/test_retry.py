@@ -34,31 +34,31 @@ def continue_retry(
 
 def failed_join(flows: FlowClient) -> tuple[FlowPlan, list[PlannedStep]]:
     """A failed flow: one parent of a join failed, and was requeued by itself."""
-    nodes = [step("revived"), step("other")]
-    join = step("join", *nodes)
-    submitted = flows.start(*nodes, join)
+    steps = [step("requeued"), step("other")]
+    join = step("join", *steps)
+    submitted = flows.start(*steps, join)
     claims = flows.take()
     flows.finish(claims["other"])
-    flows.finish(claims["revived"], "failed")
-    assert flows.shard.requeue(nodes[0].id) == ["ok"]
-    return submitted, [*nodes, join]
+    flows.finish(claims["requeued"], "failed")
+    assert flows.shard.requeue(steps[0].id) == ["ok"]
+    return submitted, [*steps, join]
 
 
 @pytest.mark.parametrize("pages", range(8))
 @pytest.mark.parametrize("how", ["succeeded", "failed", "cancelled"])
 def test_a_requeued_task_counts_once_in_a_retry(flows: FlowClient, pages: int, how: str) -> None:
     """Its child neither waits for ever nor counts a parent twice."""
-    submitted, (revived, other, join) = failed_join(flows)
-    claims = flows.take()["revived"]
+    submitted, (requeued, other, join) = failed_join(flows)
+    claims = flows.take()["requeued"]
 
     more = continue_retry(flows, submitted, pages)
     flows.finish(claims, how)
     continue_retry(flows, submitted, 1000 if more else 0)
 
     if pages == 0 and how != "succeeded":  # the retry has found that it failed again
-        flows.end("revived")
+        flows.end("requeued")
         how = "succeeded"
-    assert flows.states(revived, other)[1] == "succeeded"
+    assert flows.states(requeued, other)[1] == "succeeded"
     if how == "succeeded":
         flows.end("join")
         assert flows.outcome(submitted) == "succeeded"
@@ -122,7 +122,7 @@ def test_the_next_retry_completes_an_interrupted_one(flows: FlowClient) -> None:
 
     assert not continue_retry(flows, submitted, nonce="next")
 
-    flows.end("revived")
+    flows.end("requeued")
     flows.end("join")
     assert flows.outcome(submitted) == "succeeded"
     with pytest.raises(Conflict):

@@ -45,11 +45,11 @@ def many_steps(*before: Edge) -> list[PlannedStep]:
 
 
 def add_calls(
-    submitted: FlowPlan, nodes: Sequence[PlannedStep], *links: Link, member: str = ""
+    submitted: FlowPlan, steps: Sequence[PlannedStep], *links: Link, member: str = ""
 ) -> list[Call[None]]:
     """The calls that add these steps."""
     edges = [(child.id, edge) for child, edge in links]
-    return [*store.add_tasks(submitted.id, nodes, edges, added_by=member)]
+    return [*store.add_tasks(submitted.id, steps, edges, added_by=member)]
 
 
 def run_all(flows: FlowClient, growth: Sequence[Call[None]]) -> None:
@@ -78,21 +78,21 @@ def test_staged_tasks_are_added_at_once(flows: FlowClient) -> None:
     held = flows.take()
     flows.finish(held["over"])
     spare = step("spare", is_fallback=True)
-    nodes = many_steps(after(over))
-    nodes[2] = replace(nodes[2], fallback=spare.id)
-    behind = step("behind", nodes[0], nodes[7], root)
-    asks = after(nodes[0], policy="ignore", when="n == 1")
-    links = [(join, after(each)) for each in nodes]
-    links += [(early, after(nodes[4], policy="ignore")), (early, asks)]
+    steps = many_steps(after(over))
+    steps[2] = replace(steps[2], fallback=spare.id)
+    behind = step("behind", steps[0], steps[7], root)
+    asks = after(steps[0], policy="ignore", when="n == 1")
+    links = [(join, after(each)) for each in steps]
+    links += [(early, after(steps[4], policy="ignore")), (early, asks)]
 
-    *staging, last = add_calls(submitted, [*nodes, spare, behind], *links)
+    *staging, last = add_calls(submitted, [*steps, spare, behind], *links)
     run_all(flows, staging)
     assert flows.take() == {}
     assert flows.fields(submitted)["total"] == "4"
     flows.run(last)
 
     assert flows.fields(submitted)["total"] == str(4 + MANY + 2)
-    assert sorted(run_ready(flows)) == sorted(["early", *(each.key for each in nodes)])
+    assert sorted(run_ready(flows)) == sorted(["early", *(each.key for each in steps)])
     assert flows.states(join, behind, spare) == ["waiting", "waiting", "skipped"]
     flows.finish(held["root"])
     assert sorted(run_ready(flows)) == ["behind", "join"]
@@ -108,18 +108,18 @@ def test_staging_can_be_repeated_after_any_call(flows: FlowClient, done: int) ->
     join = step("join", root)
     submitted = flows.start(root, join)
     held = flows.take()["root"]
-    nodes = many_steps()
-    links = [(join, after(each)) for each in nodes]
-    for call in add_calls(submitted, nodes, *links, member=held.key)[:done]:
+    steps = many_steps()
+    links = [(join, after(each)) for each in steps]
+    for call in add_calls(submitted, steps, *links, member=held.key)[:done]:
         flows.run(call)
 
-    run_all(flows, add_calls(submitted, nodes, *links, member=held.key))
+    run_all(flows, add_calls(submitted, steps, *links, member=held.key))
 
     assert flows.fields(submitted)["total"] == str(2 + MANY)
     flows.finish(held)
     ended = run_ready(flows)
     assert ended[-1] == "join"
-    assert sorted(ended[:-1]) == sorted(each.key for each in nodes)
+    assert sorted(ended[:-1]) == sorted(each.key for each in steps)
     assert flows.outcome(submitted) == "succeeded"
 
 
@@ -131,12 +131,12 @@ def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
     held = flows.take()
     flows.finish(held["over"])
     before = flows.fields(submitted)
-    nodes = many_steps(after(waits))
+    steps = many_steps(after(waits))
     refused: list[tuple[list[Call[None]], type[Exception]]] = [
         (add_calls(submitted, many_steps(), (over, after(open_))), Conflict),
         (add_calls(submitted, many_steps(Edge(new_id()))), TaskNotFound),
         (
-            add_calls(submitted, nodes, (waits, after(nodes[-1])), (waits, after(nodes[1]))),
+            add_calls(submitted, steps, (waits, after(steps[-1])), (waits, after(steps[1]))),
             DependencyCycle,
         ),
         (add_calls(submitted, many_steps(), member=f"{over.id}|1"), StaleClaim),
@@ -181,13 +181,13 @@ def test_incomplete_tasks_cannot_be_added(flows: FlowClient) -> None:
     """Neither can a task that exists already."""
     root = step("root")
     submitted = flows.start(root)
-    nodes = many_steps()
-    *staging, last = add_calls(submitted, nodes)
+    steps = many_steps()
+    *staging, last = add_calls(submitted, steps)
 
     with pytest.raises(Conflict, match="not complete"):
         flows.run(last)
     with pytest.raises(DuplicateTask):
-        flows.run(add_calls(submitted, [step("new"), root, *nodes])[0])
+        flows.run(add_calls(submitted, [step("new"), root, *steps])[0])
 
     flows.run(staging[0])
     flows.end("root")
@@ -216,8 +216,8 @@ def test_a_child_waits_for_all_new_parents_or_none(flows: FlowClient, redis_url:
         join = step("join", root)
         submitted = flows.start(root, join)
         held = flows.take()["root"]
-        nodes = many_steps()
-        *staging, last = add_calls(submitted, nodes, *((join, after(each)) for each in nodes))
+        steps = many_steps()
+        *staging, last = add_calls(submitted, steps, *((join, after(each)) for each in steps))
         run_all(flows, staging)
 
         claimed, refused = run_together(redis_url, flows.shard, end_and_claim(held), run(last))

@@ -16,7 +16,7 @@ from unittest.mock import ANY
 import pytest
 
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.dependencies import DependencyContainer, Depends
+from coordq.work.handlers.injection import DependencyContainer, Depends
 from coordq.work.handlers.signature import Signature
 
 

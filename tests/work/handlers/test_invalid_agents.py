@@ -12,7 +12,7 @@ from pydantic import Field
 from coordq.errors import InvalidAgent
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.dependencies import Depends
+from coordq.work.handlers.injection import Depends
 
 agent = Agent("b")
 

@@ -11,7 +11,7 @@ import pytest
 
 from coordq.errors import InvalidAgent
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.dependencies import Depends, make_plan
+from coordq.work.handlers.injection import Depends, make_plan
 
 
 def function() -> str:

@@ -23,10 +23,10 @@ def send_brief(
     shard: ShardClient, *held: Claim, now_ms: int | None = None, worker: str = "w1"
 ) -> Sequence[int]:
     """Redis's replies to the commands of a brief heartbeat."""
-    pulse = HeartbeatRequest(worker, tuple(each.key for each in held), lease_ms=LEASE_MS)
+    request = HeartbeatRequest(worker, tuple(each.key for each in held), lease_ms=LEASE_MS)
     moment_ms = shard.now_ms() if now_ms is None else now_ms
     return [
-        int(shard.execute(*command)) for command in brief_heartbeat(shard.root, pulse, moment_ms)
+        int(shard.execute(*command)) for command in brief_heartbeat(shard.root, request, moment_ms)
     ]
 
 
@@ -34,10 +34,10 @@ def send_detailed(
     shard: ShardClient, *held: Claim, info: bytes = b"", now_ms: int | None = None
 ) -> BriefHeartbeatReply:
     """The reply to a detailed brief heartbeat."""
-    pulse = HeartbeatRequest("w1", tuple(each.key for each in held), info, LEASE_MS)
+    request = HeartbeatRequest("w1", tuple(each.key for each in held), info, LEASE_MS)
     moment_ms = (last_heartbeat(shard) or 0) + 1 if now_ms is None else now_ms
-    commands = brief_heartbeat(shard.root, pulse, moment_ms, detailed=True)
-    return read_brief_reply(pulse, [shard.execute(*command) for command in commands])
+    commands = brief_heartbeat(shard.root, request, moment_ms, detailed=True)
+    return read_brief_reply(request, [shard.execute(*command) for command in commands])
 
 
 def last_heartbeat(shard: ShardClient) -> int | None:
@@ -93,13 +93,13 @@ def test_a_brief_heartbeat_never_shortens_anything(shard: ShardClient) -> None:
     shard.enqueue()
     shard.heartbeat()
     claim = shard.claim_only(lease_ms=LEASE_MS)
-    heard_ms, ends = (
+    last_seen_ms, ends = (
         last_heartbeat(shard) or 0,
         shard.execute("ZSCORE", shard.key("lease"), claim.key),
     )
 
-    assert send_brief(shard, claim, now_ms=heard_ms - 1000) == [0, 0]
-    assert last_heartbeat(shard) == heard_ms
+    assert send_brief(shard, claim, now_ms=last_seen_ms - 1000) == [0, 0]
+    assert last_heartbeat(shard) == last_seen_ms
     assert shard.execute("ZSCORE", shard.key("lease"), claim.key) == ends
 
 

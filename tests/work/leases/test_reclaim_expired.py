@@ -29,7 +29,7 @@ def test_an_expired_claim_returns_to_the_front(shard: ShardClient) -> None:
 
     task = shard.task(first)
     assert (task.state.value, task.attempt, task.worker, task.fence) == ("ready", 0, None, 0)
-    assert shard.queue().lapsed == 1
+    assert shard.queue().reclaimed == 1
     assert shard.claim_only().id == first
 
 
@@ -53,9 +53,9 @@ def test_a_call_reclaims_a_limited_number(shard: ShardClient) -> None:
 def test_a_task_is_poisoned_by_its_third_crash(shard: ShardClient) -> None:
     """A task that kills workers must not kill them all."""
     task_id = shard.enqueue()
-    for strikes in (1, 2):
+    for crashes in (1, 2):
         crash_with(shard, task_id)
-        assert (shard.state(task_id), shard.task(task_id).crashes) == ("ready", strikes)
+        assert (shard.state(task_id), shard.task(task_id).crashes) == ("ready", crashes)
 
     crash_with(shard, task_id)
 
@@ -182,9 +182,9 @@ def test_the_event_names_fence_and_worker(shard: ShardClient) -> None:
     task_id = shard.enqueue()
     claim = crash_with(shard, task_id)
 
-    lapsed = next(event for event in shard.events() if event.kind == "lease-expired")
+    expired = next(event for event in shard.events() if event.kind == "lease-expired")
 
-    assert (lapsed.subject, lapsed.detail) == (task_id, f"{claim.fence} w1/1")
+    assert (expired.subject, expired.detail) == (task_id, f"{claim.fence} w1/1")
 
 
 def test_a_former_leader_reclaims_nothing(shard: ShardClient) -> None:

@@ -53,9 +53,9 @@ def test_more_claims_than_fit_a_page_are_released(shard: ShardClient) -> None:
     assert (shard.queue().ready, shard.queue().running) == (1000, 1000)
 
 
-@pytest.mark.parametrize(("reason", "strikes"), [("crash", 1), ("shutdown", 0)])
+@pytest.mark.parametrize(("reason", "crashes"), [("crash", 1), ("shutdown", 0)])
 def test_a_crash_is_counted_and_a_shutdown_is_not(
-    shard: ShardClient, reason: str, strikes: int
+    shard: ShardClient, reason: str, crashes: int
 ) -> None:
     """A spawner that stopped its worker knows that no task caused it."""
     task_id = shard.enqueue()
@@ -64,7 +64,7 @@ def test_a_crash_is_counted_and_a_shutdown_is_not(
     release_all(shard, "w1", reason=reason)
 
     task = shard.task(task_id)
-    assert (task.state.value, task.attempt, task.crashes) == ("ready", 0, strikes)
+    assert (task.state.value, task.attempt, task.crashes) == ("ready", 0, crashes)
 
 
 def test_outcomes_of_a_worker_that_was_still_alive_are_refused(shard: ShardClient) -> None:

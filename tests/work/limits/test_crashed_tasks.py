@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.work import claim
-from coordq.work import explain as reasoning
+from coordq.work import claim, explain_task
 from coordq.work.finish import TaskOutcome
 from tests.work.consistency.test_races import Report, at_once
 from tests.work.limit_helpers import enqueue_limited, get_limit, ids_of, set_limit
@@ -20,7 +19,7 @@ def crash(shard: ShardClient) -> str:
     return gone
 
 
-@pytest.mark.parametrize("end", ["crash", "lapse"])
+@pytest.mark.parametrize("end", ["crash", "reclaim"])
 def test_an_abandoned_task_loses_its_slot(shard: ShardClient, end: str) -> None:
     """After a minute, other tasks get it."""
     set_limit(shard, "openai", concurrency=1)
@@ -106,12 +105,12 @@ def test_explain_names_the_remaining_time(shard: ShardClient) -> None:
     """For a task that no worker starts."""
     gone = crash(shard)
 
-    said = reasoning.explain_task(shard.details(gone), [])
+    said = explain_task.explain_task(shard.details(gone), [])
 
     assert "keeps the limit slots of its last run, whose worker was lost, for another" in said
     shard.make_due(f"h{gone}")
     shard.claim()
-    assert "keeps the limit slots" not in reasoning.explain_task(shard.details(gone), [])
+    assert "keeps the limit slots" not in explain_task.explain_task(shard.details(gone), [])
 
 
 def end_its_minute(shard: ShardClient, task_id: str) -> None:

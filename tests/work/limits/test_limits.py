@@ -60,7 +60,7 @@ def test_a_released_task_has_no_slot_but_has_paid(shard: ShardClient) -> None:
     assert shard.claim_only().id == task_id
 
 
-@pytest.mark.parametrize("end", ["lapse", "crash"])
+@pytest.mark.parametrize("end", ["reclaim", "crash"])
 def test_a_recovering_task_waits_for_no_limit(shard: ShardClient, end: str) -> None:
     """It keeps its slot and its charges, and its next run starts at once."""
     set_limit(shard, "openai", concurrency=1, rate="1/hour", budget="1/day")
@@ -68,7 +68,7 @@ def test_a_recovering_task_waits_for_no_limit(shard: ShardClient, end: str) -> N
     held = shard.claim_only()
     shard.claim(10)
 
-    if end == "lapse":
+    if end == "reclaim":
         shard.expire_leases(held)
         shard.reclaim_expired()
     else:

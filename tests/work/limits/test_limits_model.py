@@ -28,7 +28,7 @@ from tests.work.shard_client import ShardClient
 
 NAMES = ("a", "b:k", "b")
 HOUR_MS = 3_600_000
-FATES = ("succeeded", "failed", "retry", "snooze", "release", "rate-limited", "crash", "lapse")
+FATES = ("succeeded", "failed", "retry", "snooze", "release", "rate-limited", "crash", "reclaim")
 any_of = st.integers(0, 10_000)
 
 
@@ -114,7 +114,7 @@ class LimitsMachine(RuleBasedStateMachine):
         claim = self.held.pop(number % len(self.held))
         if fate == "crash":
             self.shard.release(claim, reason="crash")
-        elif fate == "lapse":
+        elif fate == "reclaim":
             self.shard.expire_leases(claim)
             self.shard.reclaim_expired()
         else:
@@ -136,7 +136,7 @@ class LimitsMachine(RuleBasedStateMachine):
     @rule()
     def audit(self) -> None:
         """An audit finds nothing."""
-        assert run_audit(self.shard, look=True).findings == []
+        assert run_audit(self.shard, dry_run=True).findings == []
 
     # -- checks --------------------------------------------------------------------------------
 

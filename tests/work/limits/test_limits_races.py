@@ -60,11 +60,11 @@ def let_all_be_due(shard: ShardClient) -> None:
 def end_somehow(shard: ShardClient, claim: Claim, chance: random.Random) -> None:
     """End a run, in most cases successfully."""
     fate = chance.choice(
-        ("succeeded", "succeeded", "succeeded", "retry", "crash", "lapse", "release")
+        ("succeeded", "succeeded", "succeeded", "retry", "crash", "reclaim", "release")
     )
     if fate == "crash":
         shard.release(claim, reason="crash")
-    elif fate == "lapse":
+    elif fate == "reclaim":
         shard.expire_leases(claim)
         shard.reclaim_expired()
     else:

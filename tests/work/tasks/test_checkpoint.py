@@ -19,7 +19,7 @@ def checkpoint_of(shard: ShardClient, task_id: str) -> dict[str, bytes]:
     return found
 
 
-@pytest.mark.parametrize("how", ["retry", "release", "snooze", "lapse", "crash"])
+@pytest.mark.parametrize("how", ["retry", "release", "snooze", "reclaim", "crash"])
 def test_the_next_run_has_the_last_checkpoint(shard: ShardClient, how: str) -> None:
     """Its claim says that there is one, unless the task has succeeded."""
     shard.enqueue()
@@ -28,7 +28,7 @@ def test_the_next_run_has_the_last_checkpoint(shard: ShardClient, how: str) -> N
     for state in (b"1", STATE):
         assert shard.run(checkpoint(held.key, state))
 
-    if how == "lapse":
+    if how == "reclaim":
         shard.expire_leases(held)
         shard.reclaim_expired()
     elif how == "crash":
@@ -98,7 +98,7 @@ def test_a_checkpoint_of_a_cancelled_task_expires_with_its_record(shard: ShardCl
     assert shard.execute("PTTL", shard.key(f"checkpoint:{held.id}")) == -1
 
 
-@pytest.mark.parametrize("how", ["forget", "tidy"])
+@pytest.mark.parametrize("how", ["delete", "cleanup"])
 def test_a_deleted_task_leaves_nothing_behind(shard: ShardClient, how: str) -> None:
     """All its keys are deleted together."""
     task_id = shard.enqueue()
@@ -106,7 +106,7 @@ def test_a_deleted_task_leaves_nothing_behind(shard: ShardClient, how: str) -> N
     shard.run(checkpoint(held.key, STATE))
     shard.finish_one(held, "failed")
 
-    if how == "forget":
+    if how == "delete":
         shard.delete(task_id)
     else:
         shard.execute("ZADD", shard.key("dead"), 1, task_id)

@@ -222,8 +222,8 @@ def test_expired_and_released_claims_return(server: Server, shard: ShardClient) 
     """A crash while Redis is full loses nothing."""
     shard.enqueue()
     shard.enqueue()
-    lapsed, crashed = shard.claim(2).claims
-    shard.expire_leases(lapsed)
+    expired, crashed = shard.claim(2).claims
+    shard.expire_leases(expired)
     fill(server)
 
     assert shard.reclaim_expired().count == 1
@@ -318,7 +318,7 @@ def test_a_new_namespace_is_refused_with_a_message(
     assert shard.claim(1).claims == ()
 
     with pytest.raises(CoordqError):
-        open_engine(server.url, namespace=f"{namespace}-2", patience_s=0.1).close()
+        open_engine(server.url, namespace=f"{namespace}-2", redis_timeout_s=0.1).close()
 
 
 @pytest.mark.parametrize("name", PLANTED_ERRORS)

@@ -200,7 +200,7 @@ def test_modes_without_a_needed_option_are_refused(options: dict[str, Any]) -> N
 
 def test_explain_names_the_run_with_the_same_key(shard: ShardClient) -> None:
     """Nobody has set this limit, so it is not mentioned."""
-    from coordq.work.explain import explain_task
+    from coordq.work.explain_task import explain_task
 
     enqueue_again(shard, "keep-last", {"n": 1})
     shard.claim_only()

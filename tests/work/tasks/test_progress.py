@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from coordq.errors import InvalidInput
 from coordq.interfaces.views.tasks import progress_line
-from coordq.progress import BLOCKERS_MAX, MESSAGE_MAX, Progress, read_progress, say
+from coordq.progress import BLOCKERS_MAX, MESSAGE_MAX, Progress, make_progress, read_progress
 
 NUMBERS = st.integers(-(2**40), 2**40) | st.floats(allow_nan=False, allow_infinity=False)
 
@@ -24,7 +24,7 @@ def test_a_report_can_be_written_and_read(
     done: float, total: float | None, message: str, blockers: list[str]
 ) -> None:
     """As JSON, without loss."""
-    said = say(done, total, message, blockers=blockers, remaining=timedelta(seconds=3))
+    said = make_progress(done, total, message, blockers=blockers, remaining=timedelta(seconds=3))
     assert read_progress(json.loads(json.dumps(said.to_json()))) == said
 
 
@@ -45,7 +45,7 @@ def test_the_remaining_time_is_estimated_from_the_speed() -> None:
 
 def test_long_text_is_cut() -> None:
     """Progress is no reason to fail a task."""
-    said = say(1, message="x" * 9999, blockers=["y" * 9999] * 99)
+    said = make_progress(1, message="x" * 9999, blockers=["y" * 9999] * 99)
     assert len(said.message) == MESSAGE_MAX
     assert [len(one) for one in said.blockers] == [MESSAGE_MAX] * BLOCKERS_MAX
 
@@ -67,7 +67,7 @@ def test_long_text_is_cut() -> None:
 def test_invalid_progress_is_refused_in_the_handler(given_: dict[str, Any]) -> None:
     """There the error is visible."""
     with pytest.raises(InvalidInput, match="progress"):
-        say(**given_)
+        make_progress(**given_)
 
 
 @pytest.mark.parametrize("facts", [None, {}, {"done": "x"}, {"done": None, "total": 3}])
@@ -79,8 +79,8 @@ def test_unrecognized_progress_is_ignored(facts: dict[str, Any] | None) -> None:
 
 def test_it_is_readable_in_one_line() -> None:
     """Amounts with their unit, what is done, what is missing, and how long it takes."""
-    said = say(30, 100, "fetching", unit="files", blockers=["a key"], remaining=40)
+    said = make_progress(30, 100, "fetching", unit="files", blockers=["a key"], remaining=40)
     assert progress_line(said.to_json()) == (
         "30 of 100 files (30 %): fetching; waits for a key; 40s left, it estimates"
     )
-    assert progress_line(say(3, unit="files").to_json()) == "3 files"
+    assert progress_line(make_progress(3, unit="files").to_json()) == "3 files"

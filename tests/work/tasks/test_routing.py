@@ -132,10 +132,10 @@ class IdleWorker:
 
     def __init__(self, engine: Engine, name: str, *, served: tuple[str, ...], queues: str) -> None:
         self.claims: list[Claim] = []
-        self._desk = ShardClient(engine)
+        self._shard = ShardClient(engine)
         self._how = {"served": served, "queues": queues, "claimant": f"{name}/1:a"}
         self._marks = [
-            keys.marker(self._desk.root, queue, route)
+            keys.marker(self._shard.root, queue, route)
             for queue in queues.split()
             for route in served
         ]
@@ -144,10 +144,10 @@ class IdleWorker:
     def run(self) -> None:
         """Run until stopped, one task per claim, so that markers have to be passed on."""
         while not self._stop.is_set():
-            claimed = self._desk.claim(1, **self._how)
+            claimed = self._shard.claim(1, **self._how)
             self.claims += claimed.claims
             if not claimed.claims:
-                engine = self._desk.engine
+                engine = self._shard.engine
                 engine.execute(0, "BZPOPMIN", *self._marks, "60", timeout_s=60)
 
     def stop(self) -> None:
@@ -157,24 +157,24 @@ class IdleWorker:
 
 @contextmanager
 def idle_workers(
-    shard: ShardClient, url: str, *menus: tuple[str, ...], queues: str = "default"
+    shard: ShardClient, url: str, *route_sets: tuple[str, ...], queues: str = "default"
 ) -> Iterator[list[IdleWorker]]:
     """Several sleeping workers, each with its own routes."""
-    with ThreadPoolExecutor(len(menus)) as pool:
-        engines = [open_engine(url, namespace=shard.engine.namespace) for _ in menus]
-        crew = [
+    with ThreadPoolExecutor(len(route_sets)) as pool:
+        engines = [open_engine(url, namespace=shard.engine.namespace) for _ in route_sets]
+        workers = [
             IdleWorker(engine, f"idler{n}", served=served, queues=queues)
-            for n, (engine, served) in enumerate(zip(engines, menus, strict=True))
+            for n, (engine, served) in enumerate(zip(engines, route_sets, strict=True))
         ]
-        running: list[Future[None]] = [pool.submit(each.run) for each in crew]
-        wait_until(lambda: blocked(shard) == len(crew), what="all workers to sleep")
-        yield crew
-        for each in crew:
+        running: list[Future[None]] = [pool.submit(each.run) for each in workers]
+        wait_until(lambda: blocked(shard) == len(workers), what="all workers to sleep")
+        yield workers
+        for each in workers:
             each.stop()
         for queue in queues.split():
-            for served in set(menus):
+            for served in set(route_sets):
                 for route in served:
-                    members = [word for n in range(len(crew)) for word in (0, f"stop{n}")]
+                    members = [word for n in range(len(workers)) for word in (0, f"stop{n}")]
                     shard.execute("ZADD", keys.marker(shard.root, queue, route), *members)
         for future in running:
             future.result(60)
@@ -188,48 +188,48 @@ def blocked(shard: ShardClient) -> int:
     return sum(b"cmd=bzpopmin" in row and b"flags=b" in row for row in clients.splitlines())
 
 
-def taken(crew: list[IdleWorker]) -> int:
+def taken(workers: list[IdleWorker]) -> int:
     """How many tasks the workers have claimed."""
-    return sum(len(each.claims) for each in crew)
+    return sum(len(each.claims) for each in workers)
 
 
 def test_idle_workers_take_a_batch_without_a_timeout(shard: ShardClient, redis_url: str) -> None:
     """They would sleep for a minute, so a lost wake-up is noticed."""
-    with idle_workers(shard, redis_url, *[("job",)] * 4) as crew:
+    with idle_workers(shard, redis_url, *[("job",)] * 4) as workers:
         shard.enqueue_requests(task_requests(40))
-        wait_until(lambda: taken(crew) == 40, what="all 40 tasks")
+        wait_until(lambda: taken(workers) == 40, what="all 40 tasks")
 
 
 def test_idle_workers_take_single_tasks_as_they_come(shard: ShardClient, redis_url: str) -> None:
     """Each has its marker, even while the task before is being claimed."""
-    with idle_workers(shard, redis_url, *[("job",)] * 3) as crew:
+    with idle_workers(shard, redis_url, *[("job",)] * 3) as workers:
         for n in range(60):
             shard.enqueue("job", {"n": n})
-        wait_until(lambda: taken(crew) == 60, what="all 60 tasks")
+        wait_until(lambda: taken(workers) == 60, what="all 60 tasks")
 
 
 def test_workers_with_different_routes_share_several_queues(
     shard: ShardClient, redis_url: str
 ) -> None:
     """Each takes what it can, and no task is forgotten."""
-    menus = (("a",), ("b",), ("a", "b"), ("b", "c"))
-    with idle_workers(shard, redis_url, *menus, queues="one two") as crew:
+    route_sets = (("a",), ("b",), ("a", "b"), ("b", "c"))
+    with idle_workers(shard, redis_url, *route_sets, queues="one two") as workers:
         orders = [task_request(name, queue=queue) for name in "abc" for queue in ("one", "two")]
         orders += [task_request(name, queue="two") for name in "abcabc"]
         shard.enqueue_requests(orders)
-        wait_until(lambda: taken(crew) == len(orders), what="every task")
+        wait_until(lambda: taken(workers) == len(orders), what="every task")
 
 
 def test_idle_workers_continue_when_a_queue_is_resumed(shard: ShardClient, redis_url: str) -> None:
     """Their markers were used up, and resuming makes new ones."""
-    with idle_workers(shard, redis_url, ("job",), ("job",)) as crew:
+    with idle_workers(shard, redis_url, ("job",), ("job",)) as workers:
         shard.set_queue_options(paused=True)
         for _ in range(6):
             shard.enqueue()
         wait_until(
             lambda: blocked(shard) == 2 and shard.count_markers() == 0, what="both to sleep again"
         )
-        assert taken(crew) == 0
+        assert taken(workers) == 0
 
         shard.set_queue_options(paused=False)
-        wait_until(lambda: taken(crew) == 6, what="all 6 tasks")
+        wait_until(lambda: taken(workers) == 6, what="all 6 tasks")

@@ -27,7 +27,7 @@ KINDS = {
     "time-out": "approval",
     "signal": "signal",
 }
-"""Of the node that an event happens to, where it is none with a handler."""
+"""The kind of step that an event needs, unless it is an ordinary task."""
 
 
 def task_in(shard: ShardClient, state: TaskState, event: str = "") -> str:
@@ -72,7 +72,7 @@ class EventMaker:
     """Makes each event of the table happen to a task."""
 
     def __init__(self, shard: ShardClient) -> None:
-        self._desk = shard
+        self._shard = shard
 
     def do(self, event: str, task_id: str) -> None:
         """Let `event` happen."""
@@ -82,18 +82,18 @@ class EventMaker:
     def _held(self, task_id: str) -> Claim:
         """The claim of a running task."""
         return read_claim(
-            task_id.encode(), self._desk.execute("GET", self._desk.key(f"t:{task_id}"))
+            task_id.encode(), self._shard.execute("GET", self._shard.key(f"t:{task_id}"))
         )
 
     def promote(self, task_id: str) -> None:
-        self._desk.make_due(task_id)
-        self._desk.promote()
+        self._shard.make_due(task_id)
+        self._shard.promote()
 
     def elapse(self, task_id: str) -> None:
         self.promote(task_id)
 
     def _end_parent(self, how: str) -> None:
-        assert self._desk.finish_one(self._desk.claim_only(served=("first",)), how) == "ok"
+        assert self._shard.finish_one(self._shard.claim_only(served=("first",)), how) == "ok"
 
     def unblock(self, _: str) -> None:
         self._end_parent("succeeded")
@@ -112,73 +112,73 @@ class EventMaker:
 
     def suspend(self, task_id: str) -> None:
         body = b'{"kind":"time","key":"nap"}'
-        assert self._desk.finish_one(self._held(task_id), "suspend", body, 60_000) == "ok"
+        assert self._shard.finish_one(self._held(task_id), "suspend", body, 60_000) == "ok"
 
     def resume(self, task_id: str) -> None:
-        self._desk.make_due(f"z{task_id}")
-        self._desk.promote()
+        self._shard.make_due(f"z{task_id}")
+        self._shard.promote()
 
     def time_out(self, task_id: str) -> None:
         self.resume(task_id)
 
     def approve(self, task_id: str) -> None:
-        self._desk.run(
+        self._shard.run(
             approvals_and_signals.resolve_approval(task_id, approved=True, by="ada", nonce="n")
         )
 
     def reject(self, task_id: str) -> None:
-        self._desk.run(
+        self._shard.run(
             approvals_and_signals.resolve_approval(task_id, approved=False, by="ada", nonce="n")
         )
 
     def signal(self, _: str) -> None:
-        self._desk.run(approvals_and_signals.send_signal(self._desk.shard, "go", 1, nonce="n"))
+        self._shard.run(approvals_and_signals.send_signal(self._shard.shard, "go", 1, nonce="n"))
 
     def requeue(self, task_id: str) -> None:
-        self._desk.run(requeue_tasks([task_id], states=frozenset(TaskState)))
+        self._shard.run(requeue_tasks([task_id], states=frozenset(TaskState)))
 
     def cancel(self, task_id: str) -> None:
-        self._desk.cancel(task_id)
+        self._shard.cancel(task_id)
 
     def expire(self, task_id: str) -> None:
-        self._desk.make_due(f"x{task_id}")
-        self._desk.promote()
+        self._shard.make_due(f"x{task_id}")
+        self._shard.promote()
 
     def overrun(self, task_id: str) -> None:
-        self._desk.make_due(f"y{task_id}")
-        self._desk.promote()
+        self._shard.make_due(f"y{task_id}")
+        self._shard.promote()
 
     def claim(self, task_id: str) -> None:
-        self._desk.claim_by_id(task_id)
+        self._shard.claim_by_id(task_id)
 
     def shed(self, _: str) -> None:
-        self._desk.set_queue_options(max_backlog=1)
-        self._desk.enqueue_request(task_request(priority="critical", on_full="shed"))
+        self._shard.set_queue_options(max_backlog=1)
+        self._shard.enqueue_request(task_request(priority="critical", on_full="shed"))
 
     def succeed(self, task_id: str) -> None:
-        assert self._desk.finish_one(self._held(task_id)) == "ok"
+        assert self._shard.finish_one(self._held(task_id)) == "ok"
 
     def retry(self, task_id: str) -> None:
-        assert self._desk.finish_one(self._held(task_id), "retry", delay_ms=60_000) == "ok"
+        assert self._shard.finish_one(self._held(task_id), "retry", delay_ms=60_000) == "ok"
 
     def snooze(self, task_id: str) -> None:
-        assert self._desk.finish_one(self._held(task_id), "snooze", delay_ms=60_000) == "ok"
+        assert self._shard.finish_one(self._held(task_id), "snooze", delay_ms=60_000) == "ok"
 
     def release(self, task_id: str) -> None:
-        assert self._desk.finish_one(self._held(task_id), "release") == "ok"
+        assert self._shard.finish_one(self._held(task_id), "release") == "ok"
 
     def fail(self, task_id: str) -> None:
-        assert self._desk.finish_one(self._held(task_id), "failed") == "ok"
+        assert self._shard.finish_one(self._held(task_id), "failed") == "ok"
 
     def cancelled(self, task_id: str) -> None:
-        assert self._desk.finish_one(self._held(task_id), "cancelled") == "ok"
+        assert self._shard.finish_one(self._held(task_id), "cancelled") == "ok"
 
     def crash(self, task_id: str) -> None:
-        assert self._desk.release(self._held(task_id), reason="crash") == 1
+        assert self._shard.release(self._held(task_id), reason="crash") == 1
 
     def lapse(self, task_id: str) -> None:
-        self._desk.expire_leases(self._held(task_id))
-        assert self._desk.reclaim_expired().count == 1
+        self._shard.expire_leases(self._held(task_id))
+        assert self._shard.reclaim_expired().count == 1
 
     def poison(self, task_id: str) -> None:
         for _ in range(2):

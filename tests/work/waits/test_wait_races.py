@@ -32,7 +32,7 @@ from tests.work.wait_helpers import (
 )
 
 ROUNDS = 20
-Deed = Callable[[ShardClient], Any]
+Action = Callable[[ShardClient], Any]
 AtOnce = Callable[..., list[Any]]
 
 
@@ -40,30 +40,30 @@ AtOnce = Callable[..., list[Any]]
 def at_once(redis_url: str, engine: Engine) -> Iterator[AtOnce]:
     """Runs functions in as many clients at the same time. Returns their results."""
     with ExitStack() as stack:
-        desks = [
+        clients = [
             ShardClient(stack.enter_context(open_engine(redis_url, namespace=engine.namespace)))
             for _ in range(4)
         ]
-        pool = stack.enter_context(ThreadPoolExecutor(len(desks)))
+        pool = stack.enter_context(ThreadPoolExecutor(len(clients)))
 
-        def run(*deeds: Deed) -> list[Any]:
-            barrier = Barrier(len(deeds))
+        def run(*actions: Action) -> list[Any]:
+            barrier = Barrier(len(actions))
 
-            def act(shard: ShardClient, deed: Deed) -> Any:
+            def act(shard: ShardClient, action: Action) -> Any:
                 barrier.wait(timeout=30)
-                return deed(shard)
+                return action(shard)
 
-            return list(pool.map(act, desks, deeds))
+            return list(pool.map(act, clients, actions))
 
         yield run
 
 
-def refused(deed: Deed) -> Deed:
+def refused(action: Action) -> Action:
     """Whether the call came too late."""
 
     def act(shard: ShardClient) -> bool:
         try:
-            deed(shard)
+            action(shard)
         except Conflict:
             return True
         return False

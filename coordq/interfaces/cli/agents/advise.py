@@ -10,7 +10,7 @@ from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import Cell, Fields, print_fields, print_json, print_text
 from coordq.interfaces.views.text_format import format_number
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.fleet.consensus_advice import ConsensusAdvice

@@ -20,7 +20,7 @@ from coordq.interfaces.cli.message_body import body_options, read_body, read_jso
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.views.table import print_json, print_json_line, print_text
 from coordq.interfaces.views.text_format import format_time_of_day, one_line, value_text
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.bus.message import Message

@@ -13,7 +13,7 @@ from coordq.interfaces.cli.param_types import SIZE
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.views.table import Cell, Column, Fields, Row
 from coordq.interfaces.views.text_format import format_age, format_number, format_size
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.bus.channel_capacity import ChannelCapacity

@@ -19,7 +19,7 @@ from coordq.interfaces.cli.shared_options import (
 )
 from coordq.interfaces.views.table import Column, Row
 from coordq.interfaces.views.text_format import format_time, one_line
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.bus.dead_letters import DeadMessage

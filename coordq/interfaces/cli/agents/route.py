@@ -135,10 +135,10 @@ def route_test(
 
     LABELLED is a file with texts and their expected routes.
     """
-    from coordq.fleet.semantic.evaluation import judge
+    from coordq.fleet.semantic.evaluation import evaluate_router
 
     texts, tested = _labelled_router(cli, labelled, **router)
-    evaluation = judge(tested, texts.texts)
+    evaluation = evaluate_router(tested, texts.texts)
     if cli.json:
         print_json({"embedder": tested.embedder.name, **evaluation.to_json()})
     else:

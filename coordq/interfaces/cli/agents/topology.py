@@ -21,7 +21,7 @@ from coordq.interfaces.views.topology import (
     print_drawing,
     version_fields,
 )
-from coordq.sentence_parts import join_names
+from coordq.wording import join_names
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
@@ -38,11 +38,7 @@ Examples:
   coordq topology set auto --stable-for 2m            # changes with the fleet
   coordq topology plan ring                           # show what would change
 """
-_ADAPTIVE_FIELDS: Final = {
-    "star_max": "star_max",
-    "tree_max": "tree_max",
-    "stable_for": "settle_s",
-}
+_ADAPTIVE_FIELDS: Final = {"star_max": "star_max", "tree_max": "tree_max", "stable_for": "settle_s"}
 _PLURALS: Final = {"report": "reports", "group": "groups", "link": "links"}
 """Repeatable options, and the arguments for all their values."""
 _topology_options = option_group(

@@ -11,7 +11,7 @@ from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import print_json, print_table, print_text
 from coordq.interfaces.views.tasks import AUDIT_COLUMNS, audit_rows
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
@@ -59,6 +59,6 @@ def _audit(client: Client, *, repair: bool) -> list[AuditReport]:
 
     reports = []
     for shard in range(client.engine.shards):
-        *_, report = run(client.engine, look=not repair, shard=shard)
+        *_, report = run(client.engine, dry_run=not repair, shard=shard)
         reports.append(report)
     return reports

@@ -10,7 +10,7 @@ from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import user_name
 from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.views.text_format import printable
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 _answer_options = option_group(
     click.argument("task_id", metavar="ID"),

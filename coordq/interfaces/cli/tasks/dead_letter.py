@@ -17,7 +17,7 @@ from coordq.interfaces.cli.shared_options import (
     yes_option,
 )
 from coordq.interfaces.cli.tasks.list_show import find_tasks, print_tasks
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 dead_letter_command = CLIGroup(
     "dead-letter", help="List, requeue and purge tasks that failed for good."

@@ -11,11 +11,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.task_arguments import read_arguments
-from coordq.interfaces.cli.task_options import (
-    arguments_options,
-    enqueue_options,
-    execution_options,
-)
+from coordq.interfaces.cli.task_options import arguments_options, enqueue_options, execution_options
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import value_text
 

@@ -29,7 +29,7 @@ from coordq.interfaces.views.table import (
     print_text,
 )
 from coordq.interfaces.views.text_format import printable, value_text
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.work.flow.flow import Flow

@@ -13,7 +13,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.views.table import Column, Fields, Row
 from coordq.interfaces.views.text_format import format_number
-from coordq.work.number_format import format_number as shown
+from coordq.wording import format_decimal
 
 if TYPE_CHECKING:
     from coordq.work.limits.store import LimitView
@@ -121,7 +121,12 @@ def _fields(view: LimitView) -> Fields:
         ("next start", _next_start(view)),
     ]
     if view.limit is not None and view.limit.budget is not None:
-        fields.append(("spent", f"{shown(view.spent)} of {shown(view.limit.budget[0])} units"))
+        fields.append(
+            (
+                "spent",
+                f"{format_decimal(view.spent)} of {format_decimal(view.limit.budget[0])} units",
+            )
+        )
     return fields
 
 

@@ -12,7 +12,7 @@ from coordq.interfaces.cli.param_types import SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.views.tasks import QUEUE_COLUMNS, queue_fields, queue_rows
 from coordq.interfaces.views.text_format import format_number
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 AMOUNT: Final = click.IntRange(min=0)
 

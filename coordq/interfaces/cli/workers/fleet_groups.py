@@ -28,11 +28,7 @@ A fleet file:
   min = 1
   max = 8
 """
-_COLUMNS: Final = (
-    Column("Group"),
-    Column("Workers", right=True),
-    Column("Queues", truncate=True),
-)
+_COLUMNS: Final = (Column("Group"), Column("Workers", right=True), Column("Queues", truncate=True))
 _control_options = option_group(
     option("--name", "Name of the fleet, if several run.", default=""),
     option("--timeout", "Wait for this time at most; the fleet continues.", type=DURATION),

@@ -11,7 +11,7 @@ from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
 from coordq.interfaces.views.agents import PING_COLUMNS, ping_rows
 from coordq.interfaces.views.fleet import FLEET_COLUMNS, fleet_fields, fleet_rows
 from coordq.interfaces.views.table import print_fields, print_json, print_table, print_text
-from coordq.sentence_parts import pluralize
+from coordq.wording import pluralize
 
 
 @click.command("status", cls=CLICommand)

@@ -93,10 +93,7 @@ def stats_command(cli: GlobalOptions) -> None:
         print_json({"namespace": namespace, **stats.to_json(), "rates": rates})
         return
     totals = {name: sum(map(count, stats.queues)) for name, count in QUEUE_COUNTERS.items()}
-    totals |= {
-        "dead letters": stats.dead_letters,
-        "workers": len(stats.workers),
-    }
+    totals |= {"dead letters": stats.dead_letters, "workers": len(stats.workers)}
     print_fields(
         [
             ("namespace", namespace),

@@ -185,12 +185,7 @@ class Graph:
         found: dict[str, int] = {}
         for one in order:
             seen = frozenset(
-                (
-                    found[edge.parent if up else edge.child],
-                    edge.on,
-                    edge.policy,
-                    edge.condition,
-                )
+                (found[edge.parent if up else edge.child], edge.on, edge.policy, edge.condition)
                 for edge in around[one]
             )
             shape = nodes[one].name, nodes[one].kind, seen

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from coordq.engine.call import Argument, Call
 from coordq.ids import shard_of
-from coordq.sentence_parts import join_names
+from coordq.wording import join_names
 from coordq.work.flow.status.view import FlowView, StepView
 from coordq.work.task import TaskState
 

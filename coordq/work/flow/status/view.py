@@ -200,7 +200,7 @@ def _count_succeeded(texts: Mapping[str, bytes]) -> int:
 
 def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
     """Why the flow is stuck, unless a step ended since. See lua/flow/mark_stuck.lua."""
-    moved, _, rest = texts.get("knot", b"").decode().partition(" ")
+    moved, _, rest = texts.get("stuck", b"").decode().partition(" ")
     stuck = moved and moved == texts.get("moved", b"").decode()
     return rest.partition(" ")[2] if stuck else None
 

@@ -1,0 +1,267 @@
+"""Explains in one sentence why a task is not running."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
+
+from coordq.durations import format_duration
+from coordq.work.claim import can_serve
+from coordq.work.flow.builtin_names import BUILTIN
+from coordq.work.limits.limit import UNIQUE_KEY_LIMIT
+from coordq.work.limits.store import LimitWait
+from coordq.work.queries import TaskDetails, TenantPosition
+from coordq.work.queue import WorkerView
+from coordq.work.task import Task, TaskState
+
+_SHOWN_MAX: Final = 8
+WAITS_ITS_TURN: Final = "It waits its turn"
+"""How the sentence begins when only other tasks are before it."""
+
+
+class ReadOnlyReason(Protocol):
+    """Who made the fleet read-only, and why. Packages of one level do not import each other."""
+
+    @property
+    def by_operator(self) -> bool: ...
+    @property
+    def who(self) -> str: ...
+    @property
+    def reason(self) -> str: ...
+
+
+def explain_task(
+    details: TaskDetails, workers: Sequence[WorkerView], *, stopped: ReadOnlyReason | None = None
+) -> str:
+    """Explain the state of a task.
+
+    workers: all that are alive. stopped: who made the fleet read-only, if it is.
+    """
+    task = details.task
+    if task.state is TaskState.READY and stopped is not None:
+        return _explain_read_only(stopped)
+    if task.state is TaskState.READY:
+        return _explain_ready_task(task, details, workers)
+    return _EXPLAIN[task.state](task)
+
+
+def _explain_read_only(stopped: ReadOnlyReason) -> str:
+    who = "an operator" if stopped.by_operator else "its leader"
+    reason = f" ({stopped.reason})" if stopped.reason else ""
+    return (
+        f"The fleet is read-only: {who}, {stopped.who}, has stopped all new work{reason}. Allow "
+        "it again with `coordq fleet read-only off`."
+    )
+
+
+def _message(task: Task) -> str:
+    message = str((task.error or {}).get("message", "no reason was recorded"))
+    return " ".join(message.split())
+
+
+def _explain_dead_letter(task: Task) -> str:
+    error = task.error or {}
+    reason = error.get("reason", "error")
+    cause = f"{error.get('type', 'error')}: {_message(task)}"
+    return (
+        f"It is a dead letter ({reason}) after {task.attempt} of {task.max_attempts} attempts and "
+        f"{task.crashes} crashes: {cause}. Retry it with `coordq dead-letter requeue {task.id}`."
+    )
+
+
+def _explain_scheduled(task: Task) -> str:
+    due = task.due_in_ms
+    when = "now, at the next claim" if due is None or due <= 0 else f"in {format_duration(due)}"
+    if task.attempt and task.error:
+        return (
+            f"Attempt {task.attempt} of {task.max_attempts} failed "
+            f"({task.error.get('type')}: {_message(task)}); it is tried again {when}."
+        )
+    return f"It is scheduled: it becomes ready {when}."
+
+
+def _explain_running(task: Task) -> str:
+    asked = " It was asked to stop." if task.cancel_requested else ""
+    left = task.lease_left_ms
+    if left is None:
+        return (
+            f"It is marked as running on {task.worker}, but has no lease: it becomes ready "
+            "again as soon as a worker or supervisor notices."
+        )
+    if left <= 0:
+        return (
+            f"The lease of {task.worker} expired {format_duration(-left)} ago: it becomes ready "
+            "again as soon as a worker or supervisor notices."
+        )
+    return (
+        f"It is running on {task.worker}, attempt {task.attempt}; "
+        f"lease: {format_duration(left)} left.{asked}"
+    )
+
+
+def _explain_ready_task(task: Task, details: TaskDetails, workers: Sequence[WorkerView]) -> str:
+    cause = _explain_ready(task, details, workers)
+    if details.slots_kept_ms is None:
+        return cause
+    duration = (
+        f"another {format_duration(details.slots_kept_ms)}"
+        if details.slots_kept_ms > 0
+        else "a moment"
+    )
+    return (
+        f"{cause} It keeps the limit slots of its last run, whose worker was lost, for {duration}; "
+        "if no worker has started it by then, other tasks get them."
+    )
+
+
+def _explain_ready(task: Task, details: TaskDetails, workers: Sequence[WorkerView]) -> str:
+    queue = details.queue
+    if queue.paused:
+        return f"Queue {task.queue!r} is paused. Resume it with `coordq queue resume {task.queue}`."
+    if not workers:
+        return "No worker is alive. Start one with `coordq worker`."
+    serving = [worker for worker in workers if task.queue in _queues_of(worker)]
+    if not serving:
+        served = _list_some(sorted({name for worker in workers for name in _queues_of(worker)}))
+        return (
+            f"No live worker serves queue {task.queue!r}: the {len(workers)} alive serve {served}."
+        )
+    with_handler = [worker for worker in serving if task.name in (*BUILTIN, *_task_names(worker))]
+    if not with_handler:
+        return (
+            f"No live worker on queue {task.queue!r} knows a task named {task.name!r}: they know "
+            f"{_list_some(sorted({name for worker in serving for name in _task_names(worker)}))}."
+        )
+    able = [worker for worker in with_handler if task.name in BUILTIN or _can_run(worker, task)]
+    if not able:
+        return f"No live agent that knows {task.name!r} {_requirements(task)}."
+    return (
+        _explain_limit(details.limit_wait)
+        if details.limit_wait
+        else _explain_position(task, details, able)
+    )
+
+
+def _explain_position(task: Task, details: TaskDetails, able: Sequence[WorkerView]) -> str:
+    accepting = [worker for worker in able if worker.info.get("state", "running") == "running"]
+    if not accepting:
+        return f"The {len(able)} workers that can do it are draining: they take no new tasks."
+    slots = sum(int(worker.info.get("slots", 0)) for worker in accepting)
+    busy = sum(int(worker.info.get("running", 0)) for worker in accepting)
+    position = "it is the next"
+    if task.position != 0:
+        position = f"{task.position or 'many'} tasks are before it"
+    ready = f"{details.queue.ready} are ready in {task.queue!r}"
+    load = f"{busy} of {slots} slots of the {len(accepting)} workers that can do it are busy"
+    tenant_share = _explain_share(task, details.tenant_position) if details.tenant_position else ""
+    if task.spec.tenant and not details.queue.fair:
+        tenant_share = (
+            " Tenants do not take turns in this queue: older tasks of all tenants start first."
+        )
+    return f"{WAITS_ITS_TURN}: {position}, {ready}, and {load}.{tenant_share}"
+
+
+def _explain_limit(wait: LimitWait) -> str:
+    view, limit = wait.view, wait.view.limit
+    if limit is None and view.paused_ms == 0:
+        return (
+            f"It waited for limit {view.slot!r}, which was removed: it may start at the next claim."
+        )
+    if view.slot.startswith(f"{UNIQUE_KEY_LIMIT}:"):
+        return (
+            "Another task with the same unique key is running: this one starts when that has ended."
+        )
+    allows = f", which allows {limit.describe()}" if limit is not None else ""
+    position = f"{wait.position} of the {view.waiting} tasks that wait there are before it"
+    if wait.position == 0:
+        position = f"it is the next of {view.waiting} that wait there"
+    return f"It waits for limit {view.slot!r}{allows}: {position}; {_when_limit_allows(wait)}."
+
+
+def _when_limit_allows(wait: LimitWait) -> str:
+    view, limit = wait.view, wait.view.limit
+    if view.paused_ms is None:
+        return f"the limit is paused until `coordq limit resume {view.slot}`"
+    if view.paused_ms:
+        return f"the limit is paused for another {format_duration(view.paused_ms)}"
+    if view.next_start_ms is None:
+        return f"{view.running} running tasks hold all its slots, and one has to end first"
+    if limit is not None and limit.budget is not None and view.spent >= limit.budget[0]:
+        next_period = format_duration(view.next_start_ms)
+        return f"the budget is spent, and its next period begins in {next_period}"
+    wait_ms = wait.starts_in_ms
+    return (
+        f"it may start in about {format_duration(wait_ms)}"
+        if wait_ms
+        else "it may start at the next claim"
+    )
+
+
+def _explain_share(task: Task, tenant: TenantPosition) -> str:
+    if tenant.tenants == 1:
+        return f" {task.spec.tenant!r} is the only tenant that waits there."
+    sentence = (
+        f" Tenant {task.spec.tenant!r} has {tenant.share:.0%} of the turns (weight "
+        f"{tenant.weight:g}), with {tenant.ahead} of {tenant.tenants} tenants before it"
+    )
+    if task.position is None:
+        return f"{sentence}."
+    first = round(tenant.ahead + task.position / tenant.share)
+    return f"{sentence}; about {first} tasks start first."
+
+
+def _requirements(task: Task) -> str:
+    parts = []
+    if task.spec.role:
+        parts.append(f"has the role {task.spec.role!r}")
+    if task.spec.capabilities:
+        parts.append(f"has all of the capabilities {', '.join(task.spec.capabilities)}")
+    return " and ".join(parts)
+
+
+def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
+    agents = worker.info.get("agents", [])
+    return agents if isinstance(agents, list) else []
+
+
+def _queues_of(worker: WorkerView) -> list[str]:
+    return [str(name) for name in worker.info.get("queues", [])]
+
+
+def _task_names(worker: WorkerView) -> set[str]:
+    return {str(name) for agent in _agents_of(worker) for name in _list_field(agent, "tasks")}
+
+
+def _list_field(agent: dict[str, object], key: str) -> list[object]:
+    value = agent.get(key, [])
+    return value if isinstance(value, list) else []
+
+
+def _can_run(worker: WorkerView, task: Task) -> bool:
+    return any(
+        can_serve(
+            task.spec.route,
+            {str(name) for name in _list_field(agent, "tasks")},
+            str(agent.get("role", "")),
+            {str(item) for item in _list_field(agent, "capabilities")},
+        )
+        for agent in _agents_of(worker)
+    )
+
+
+def _list_some(names: list[str]) -> str:
+    shown = ", ".join(names[:_SHOWN_MAX]) or "none"
+    return shown + (f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else "")
+
+
+_EXPLAIN: Final[dict[TaskState, Callable[[Task], str]]] = {
+    TaskState.SCHEDULED: _explain_scheduled,
+    TaskState.RUNNING: _explain_running,
+    TaskState.FAILED: _explain_dead_letter,
+    TaskState.WAITING: lambda _: "It waits for other tasks to end.",
+    TaskState.SUSPENDED: lambda _: (
+        "It is suspended until what it waits for happens; it holds no slot."
+    ),
+    TaskState.SUCCEEDED: lambda task: f"It succeeded at attempt {task.attempt}.",
+    TaskState.CANCELLED: lambda task: f"It was cancelled: {_message(task)}.",
+}

@@ -1,0 +1,119 @@
+"""Labelled texts and streams of requests, to measure semantic routing and its cache."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from coordq.fleet.semantic.evaluation import matched_route
+from coordq.fleet.semantic.evaluation_set import REQUESTS, LabelledSet, LabelledText, read_labelled
+from coordq.fleet.semantic.router import SemanticRouter
+
+_DATA: Final = Path(__file__).with_name("data")
+_PREFIXES: Final = ("", "please: ", "hi, ", "Hello, ", "quick one: ", "as said before, ")
+_SUFFIXES: Final = ("", "!", " thanks", ", please", " - thank you", "?")
+
+
+def tuning_set() -> LabelledSet:
+    """The set by which coordq was tuned: 375 texts, 25 routes."""
+    return read_labelled(_DATA / "labelled.yaml")
+
+
+def held_out() -> LabelledSet:
+    """The set for measurements: 237 texts for the same 25 routes."""
+    return LabelledSet(read_labelled(_DATA / "heldout.yaml").texts, tuning_set().file)
+
+
+def request_stream(labelled: LabelledSet, length: int, seed: int = 0) -> Iterator[LabelledText]:
+    """A random stream of requests: a few are frequent, each time in one of their wordings.
+
+    Requests are drawn by Zipf's law (the k-th has `1/k` of the frequency of the first),
+    wordings uniformly, and most are varied by greetings, thanks or punctuation. The same seed
+    gives the same stream.
+    """
+    rng = Random(seed)
+    asked: dict[int, list[LabelledText]] = {}
+    for one in labelled.texts:
+        if one.kind == REQUESTS:
+            asked.setdefault(one.request, []).append(one)
+    requests = list(asked.values())
+    rng.shuffle(requests)
+    often = [1 / rank for rank in range(1, len(requests) + 1)]
+    for wordings in rng.choices(requests, often, k=length):
+        one = rng.choice(wordings)
+        text = rng.choice(_PREFIXES) + one.text.rstrip(".?!") + rng.choice(_SUFFIXES)
+        yield LabelledText(text, one.route, one.kind, one.request)
+
+
+def each_wording(labelled: LabelledSet, seed: int = 0) -> Iterator[LabelledText]:
+    """Each wording of each request once, in random order."""
+    once = [one for one in labelled.texts if one.kind == REQUESTS]
+    Random(seed).shuffle(once)
+    yield from once
+
+
+@dataclass(frozen=True, slots=True)
+class CacheEvaluation:
+    """Results of a cache for a stream of texts."""
+
+    texts: int
+    new: int
+    """Texts that occurred for the first time."""
+    new_hits: int
+    """Those of them that were routed like a similar text."""
+    reworded: int
+    """New wordings of earlier requests."""
+    reworded_hits: int
+    """Those of them that were routed like a similar text."""
+    hits: int
+    """Texts whose decision came from the cache."""
+    similar: int
+    """Those of them with the decision for a similar text."""
+    false: int
+    """Hits for similar texts with another route than without the cache; each was compared."""
+    mislabelled: int
+    """Hits for similar texts with a route other than the label, also by mistakes of the router."""
+
+    @property
+    def hit_rate(self) -> float:
+        """The share of hits."""
+        return self.hits / self.texts if self.texts else 0.0
+
+    @property
+    def reworded_hit_rate(self) -> float:
+        """The share of hits among new wordings: how well the cache recognizes paraphrases."""
+        return self.reworded_hits / self.reworded if self.reworded else 0.0
+
+    @property
+    def false_rate(self) -> float:
+        """The share of wrong ones among the hits for similar texts."""
+        return self.false / self.similar if self.similar else 0.0
+
+
+def evaluate_cache(router: SemanticRouter, texts: Iterable[LabelledText]) -> CacheEvaluation:
+    """Route a stream of texts, and compare each hit for a similar text with a new decision."""
+    seen: set[str] = set()
+    requests: set[int] = set()
+    counts: Counter[str] = Counter()
+    for one in texts:
+        new, again = one.text not in seen, one.request in requests
+        seen.add(one.text)
+        requests.add(one.request)
+        decision = router.route(one.text)
+        counts["texts"] += 1
+        counts["reworded"] += new and again
+        counts["hits"] += decision.cached != "no"
+        if decision.cached == "similar":
+            counts["similar"] += 1
+            counts["new_hits"] += new
+            counts["reworded_hits"] += new and again
+            counts["false"] += decision.route != router.route(one.text, fresh=True).route
+            counts["mislabelled"] += matched_route(decision) != one.route
+    names = ("texts", "new_hits", "reworded", "reworded_hits", "hits", "similar", "false")
+    return CacheEvaluation(
+        new=len(seen), mislabelled=counts["mislabelled"], **{name: counts[name] for name in names}
+    )

@@ -1,0 +1,90 @@
+"""Invalid session calls are refused with a specific error."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from coordq.client.client import Client
+from coordq.client.sync_api.sessions import Session
+from coordq.errors import (
+    AgentNotFound,
+    CoordqError,
+    InvalidTopic,
+    NotParticipant,
+    SessionFull,
+    SessionNotFound,
+)
+from coordq.ids import new_id
+from tests.client.bus.mailbox_helpers import NAMES, open_session, three_mailboxes
+
+pytestmark = pytest.mark.live
+
+
+@pytest.fixture
+def client(redis_url: str, namespace: str) -> Iterator[Client]:
+    """A client of the namespace of this test, in which three agents have a mailbox."""
+    with three_mailboxes(redis_url, namespace) as client:
+        yield client
+
+
+Sessions = dict[str, Session]
+Mistake = Callable[[Client, Sessions], object]
+BAD: dict[str, tuple[Mistake, type[CoordqError]]] = {
+    "an unknown agent": (
+        lambda c, _t: c.sessions.open("a", participants=["nobody"]),
+        AgentNotFound,
+    ),
+    "too many": (
+        lambda c, _t: c.sessions.open("a", participants=NAMES, max_participants=2),
+        SessionFull,
+    ),
+    "one more": (lambda c, t: c.sessions.get(t["ada"].id, agent="dan").join(), SessionFull),
+    "an invalid name": (lambda c, _t: c.sessions.open("a", participants=["a b"]), CoordqError),
+    "an invalid role": (
+        lambda c, _t: c.sessions.open("a", participants={"ada": "a b"}),
+        CoordqError,
+    ),
+    "names as text": (lambda c, _t: c.sessions.open("a", participants="ada"), CoordqError),
+    "an invalid order": (lambda c, _t: c.sessions.open("a", order="chaos"), CoordqError),
+    "no turns": (lambda c, _t: c.sessions.open("a", max_turns=0), CoordqError),
+    "too many turns": (lambda c, _t: c.sessions.open("a", max_turns=10**9), CoordqError),
+    "a negative time": (lambda c, _t: c.sessions.open("a", idle_timeout=-1), CoordqError),
+    "an invalid id": (lambda c, _t: c.sessions.get("x"), SessionNotFound),
+    "an unknown session": (
+        lambda c, _t: c.sessions.get(new_id(0), agent="ada").say("?"),
+        SessionNotFound,
+    ),
+    "a non-participant": (
+        lambda c, t: c.sessions.get(t["ada"].id, agent="dan").say("?"),
+        NotParticipant,
+    ),
+    "no speaker": (lambda c, t: c.sessions.get(t["ada"].id).say("?"), CoordqError),
+    "to a non-participant": (lambda _c, t: t["ada"].say("?", to=["dan"]), NotParticipant),
+    "a reserved kind": (lambda _c, t: t["ada"].say("?", kind="closed"), CoordqError),
+    "more turns": (lambda _c, t: [t["ada"].say(n) for n in range(3)], SessionFull),
+    "more bytes": (lambda _c, t: t["ada"].say("x" * 3_000), SessionFull),
+    "no JSON": (lambda _c, t: t["ada"].say({1, 2}), CoordqError),
+    "published instead": (lambda c, t: c.bus.publish("~" + t["ada"].id, "?"), InvalidTopic),
+    "no offer": (lambda _c, t: t["bob"].accept(t["ada"].say("?").turn), CoordqError),
+    "one's own offer": (lambda _c, t: t["ada"].accept(t["ada"].offer(7).turn), CoordqError),
+    "an invalid turn": (lambda _c, t: t["bob"].accept(0), CoordqError),
+    "a non-participant leaves": (
+        lambda c, t: c.sessions.get(t["ada"].id, agent="dan").leave(),
+        NotParticipant,
+    ),
+}
+
+
+@pytest.mark.parametrize("how", BAD)
+def test_mistakes_get_an_error_with_a_code(client: Client, how: str) -> None:
+    """A program can check the code, and a person can read the message."""
+    mistake, kind = BAD[how]
+    sessions = open_session(client, max_turns=2, max_participants=3, max_bytes=2_000)
+
+    with pytest.raises(kind) as caught:
+        mistake(client, sessions)
+
+    assert caught.value.code != "coordq-error"
+    assert len(str(caught.value)) > 20

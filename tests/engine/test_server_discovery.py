@@ -1,0 +1,192 @@
+"""Finding the server of a shard in a Cluster or behind a Sentinel."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Iterator
+
+import pytest
+import redis
+
+from coordq.engine.async_engine import open_async_engine
+from coordq.engine.redis_url import parse
+from coordq.engine.server_discovery import ClusterLocator, StaticLocator, make_locator
+from coordq.engine.sync_engine import Engine, open_engine
+from coordq.errors import RedisUnreachable
+from coordq.ids import new_id
+from coordq.work.enqueue import enqueue
+from tests.clusters import Cluster
+from tests.replicas import SentinelGroup
+from tests.waiting import wait_until
+from tests.work.shard_client import ShardClient, task_request
+
+SHARDS = 4
+
+
+@pytest.mark.parametrize(
+    ("url", "kind"),
+    [
+        ("redis://h:1/2", "tcp"),
+        ("rediss://h:1", "ssl"),
+        ("unix:///tmp/s", "unix"),
+    ],
+)
+def test_a_plain_address_is_one_endpoint(url: str, kind: str) -> None:
+    """It never moves."""
+    plain = make_locator(parse(url))
+
+    assert isinstance(plain, StaticLocator)
+    assert plain.locate(0).kind == kind
+    assert plain.locate(7, refresh=True) == plain.locate(0)
+
+
+# -- cluster -----------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def clustered(cluster: Cluster, namespace: str) -> Iterator[Engine]:
+    """Four shards on three primaries."""
+    with open_engine(f"{cluster.url}?shards={SHARDS}", namespace=namespace) as engine:
+        yield engine
+
+
+def test_each_shard_works_on_its_node(clustered: Engine) -> None:
+    """All keys of a shard are in one slot, so one script can use them."""
+    for shard_index in range(SHARDS):
+        shard = ShardClient(clustered, shard_index)
+        task_id = shard.enqueue()
+        assert shard.finish_one(shard.claim_only()) == "ok"
+        assert shard.state(task_id) == "succeeded"
+        shard.audit()
+
+
+def test_one_host_is_enough_to_find_the_others(cluster: Cluster, namespace: str) -> None:
+    """A dead one among the hosts does not matter."""
+    url = f"redis+cluster://127.0.0.1:1,{cluster.nodes[1].address}?shards={SHARDS}"
+
+    with open_engine(url, namespace=namespace) as engine:
+        assert [engine.execute(shard, "PING") for shard in range(SHARDS)] == [b"PONG"] * SHARDS
+
+
+def test_a_cluster_that_is_not_there_is_unreachable(namespace: str) -> None:
+    """The message names the hosts that were tried."""
+    with pytest.raises(RedisUnreachable, match=r"127\.0\.0\.1:1"):
+        open_engine("redis+cluster://127.0.0.1:1", namespace=namespace, redis_timeout_s=0.1)
+
+
+def test_a_slot_that_moves_is_followed(cluster: Cluster, clustered: Engine) -> None:
+    """After MOVED the engine looks the slot up and repeats the call on its new node."""
+    shard = ShardClient(clustered, 0)
+    shard.enqueue()
+    slot = cluster.slot_of(clustered.namespace)
+    source = cluster.primary_of(slot)
+    target = next(node for node in cluster.nodes if node is not source)
+    cluster.move(slot, target)
+    try:
+        shard.enqueue()
+        assert len(shard.claim(5).claims) == 2
+        asyncio.run(_enqueue_async(f"{cluster.url}?shards={SHARDS}", clustered.namespace))
+        shard.audit()
+    finally:
+        cluster.move(slot, source)
+    assert shard.queue().running == 2
+
+
+async def _enqueue_async(url: str, namespace: str) -> None:
+    async with await open_async_engine(url, namespace=namespace) as engine:
+        assert (await engine.run(enqueue(task_request(id=new_id(0))))).created
+
+
+def test_nodes_are_asked_in_turn(cluster: Cluster) -> None:
+    """A partitioned node answers with a stale slot map, so the next refresh asks another."""
+    locator = ClusterLocator(parse(cluster.url))
+    asked = []
+    for _ in range(len(cluster.nodes)):
+        asked.append(locator._nodes[0])
+        locator.locate(0, refresh=True)
+
+    assert sorted(asked) == sorted(("127.0.0.1", node.port) for node in cluster.nodes)
+
+
+# -- sentinel ----------------------------------------------------------------------------------
+
+
+def test_a_sentinel_leads_to_the_master(sentinel_group: SentinelGroup, namespace: str) -> None:
+    """Only the master accepts writes."""
+    with open_engine(sentinel_group.url, namespace=namespace) as engine:
+        shard = ShardClient(engine)
+        shard.enqueue()
+        assert shard.finish_one(shard.claim_only()) == "ok"
+        shard.audit()
+        assert b"role:master" in engine.execute(0, "INFO", "replication")
+
+
+def test_an_unknown_service_is_unreachable(sentinel_group: SentinelGroup, namespace: str) -> None:
+    """The Sentinel answers, but knows no such master."""
+    url = sentinel_group.url.replace("mymaster", "another")
+
+    with pytest.raises(RedisUnreachable, match="another"):
+        open_engine(url, namespace=namespace, redis_timeout_s=0.1)
+
+
+def test_work_goes_on_after_a_failover(server_binary: object, namespace: str) -> None:
+    """The master dies, its replica is promoted, and calls find it by themselves."""
+    with SentinelGroup() as sentinel_group:
+        assert server_binary
+        with open_engine(sentinel_group.url, namespace=namespace, redis_timeout_s=120) as engine:
+            shard = ShardClient(engine)
+            ids = [shard.enqueue() for _ in range(5)]
+            assert engine.execute(0, "WAIT", 1, 60_000, timeout_s=60) == 1
+            sentinel_group.master.kill9()
+
+            held = shard.claim_only()
+
+            assert held.id == ids[0]
+            assert shard.finish_one(held) == "ok"
+            assert sentinel_group.current_master()[1] == sentinel_group.replica.port
+            asyncio.run(_enqueue_async(sentinel_group.url, namespace))
+            shard.audit()
+
+
+def test_a_new_master_replaces_all_idle_connections(
+    server_binary: object, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Idle connections to a frozen master stay open, and would time out one by one."""
+    monkeypatch.setattr("coordq.engine.async_engine.REPLY_TIMEOUT_S", 3600.0)
+
+    async def scenario(sentinel_group: SentinelGroup) -> None:
+        async with await open_async_engine(sentinel_group.url, namespace=namespace) as engine:
+            await asyncio.gather(*(engine.execute(0, "PING") for _ in range(5)))
+            dedicated = await engine.dedicated(0)
+            sentinel_group.master.pause()
+            wait_until(
+                lambda: sentinel_group.current_master()[1] == sentinel_group.replica.port,
+                within=120,
+            )
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.1):
+                    await engine.execute(0, "PING")
+            get_port = "CONFIG", "GET", "port"
+            assert await dedicated.execute(*get_port) == await engine.execute(0, *get_port)
+            await dedicated.close()
+
+    with SentinelGroup() as sentinel_group:
+        assert server_binary
+        asyncio.run(scenario(sentinel_group))
+        sentinel_group.master.resume()
+
+
+def test_a_sentinel_that_was_cut_off_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """redis-py would retry it for half a minute before it asks the next Sentinel."""
+    monkeypatch.setattr("coordq.engine.server_discovery.CONNECT_TIMEOUT_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = parse(f"redis+sentinel://127.0.0.1:{silent.getsockname()[1]}/mymaster")
+        with pytest.raises(redis.ConnectionError, match="No master found"):
+            make_locator(address).locate(0)
+        silent.settimeout(0)
+        asked = [silent.accept()[0]]
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+    asked[0].close()

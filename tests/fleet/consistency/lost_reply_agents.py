@@ -1,0 +1,143 @@
+"""Lost-reply cases for the scripts of the agent registry; see lost_reply_cases.py."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordq.engine.call import Call
+from coordq.fleet.agents import registry
+from coordq.fleet.agents.agent_profile import make_profile
+from coordq.fleet.agents.registry import UpdateResult
+from tests.fleet.consistency.lost_reply_cases import case
+from tests.work.consistency.lost_reply_cases import Check
+from tests.work.shard_client import ShardClient
+
+READER = make_profile("ann", role="reader", ttl=60)
+
+
+def kinds(shard: ShardClient) -> list[str]:
+    """The kinds of the events, in order."""
+    return [event.kind for event in shard.events()]
+
+
+def register_external(shard: ShardClient, *names: str) -> None:
+    """Register external agents."""
+    for name in names:
+        shard.run(registry.register_agent(name, READER))
+
+
+@case
+def set_hosted_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It has one event, whatever the second reply says."""
+    shard.heartbeat(worker="w1")
+
+    def check(_: Any) -> None:
+        assert (
+            shard.execute("ZCARD", shard.key("agent-workers"))
+            == shard.execute("ZCARD", shard.key("worker-agents"))
+            == 1
+        )
+        assert kinds(shard) == ["agent-registered"]
+
+    return registry.set_hosted_agents("w1", {"ann": READER}), check
+
+
+@case
+def clear_hosted_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It has one event."""
+    shard.heartbeat(worker="w1")
+    shard.run(registry.set_hosted_agents("w1", {"ann": READER}))
+
+    def check(_: Any) -> None:
+        assert (
+            shard.execute("ZCARD", shard.key("agent-workers"))
+            == shard.execute("ZCARD", shard.key("worker-agents"))
+            == 0
+        )
+        assert kinds(shard) == ["agent-registered", "agent-left"]
+
+    return registry.clear_hosted_agents("w1"), check
+
+
+@case
+def register_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It has no conflict with itself."""
+
+    def check(done: Any) -> None:
+        assert done == UpdateResult("ok", 1)
+        assert kinds(shard) == ["agent-registered"]
+
+    return registry.register_agent("ann", READER, expected_version=0), check
+
+
+@case
+def heartbeat_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It is online once."""
+    register_external(shard, "ann")
+
+    def check(left_ms: Any) -> None:
+        assert left_ms == 60_000
+        assert kinds(shard) == ["agent-registered"]
+
+    return registry.heartbeat_agent("ann"), check
+
+
+@case
+def override_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It is one version, and no conflict with itself."""
+    register_external(shard, "ann")
+
+    def check(done: Any) -> None:
+        assert done == UpdateResult("ok", 2)
+        assert kinds(shard) == ["agent-registered", "agent-updated"]
+
+    return registry.override_agent("ann", '{"weight":2.0}', version=1, by="bob"), check
+
+
+@case
+def unregister_agent(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It has one event."""
+    register_external(shard, "ann")
+
+    def check(done: Any) -> None:
+        assert done.status == "gone"
+        assert kinds(shard) == ["agent-registered", "agent-left"]
+
+    return registry.unregister_agent("ann"), check
+
+
+@case
+def get_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """Reading has no effect."""
+    register_external(shard, "ann")
+
+    def check(news: Any) -> None:
+        assert list(news.records) == ["ann"]
+
+    return registry.get_agents(), check
+
+
+@case
+def set_stand_in(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It starts once."""
+    register_external(shard, "ann", "bob")
+
+    def check(verdict: Any) -> None:
+        assert verdict == "ok"
+        assert kinds(shard).count("stand-in") == 1
+
+    return registry.set_stand_in("ann", "bob", set_by="eve"), check
+
+
+@case
+def expire_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The agent goes offline once, and is replaced once."""
+    register_external(shard, "bob")
+    shard.heartbeat(worker="w1")
+    shard.run(registry.set_hosted_agents("w1", {"ann": make_profile("ann", stand_ins=["bob"])}))
+    shard.execute("DEL", shard.key("worker:w1"))
+
+    def check(_: Any) -> None:
+        assert kinds(shard)[2:] == ["agent-left", "stand-in"]
+
+    return registry.expire_agents(7, after_s=0), check

@@ -1,0 +1,25 @@
+"""Scripts of topologies and breakers that are repeated after a lost reply have no second effect."""
+
+from __future__ import annotations
+
+import pytest
+
+import tests.fleet.consistency.lost_reply_breaker  # noqa: F401 - registers cases
+from tests.fleet.consistency.lost_reply_topology import CASES
+from tests.lost_reply import ENGINES, assert_one_effect, uncovered_scripts
+from tests.proxy import LossyProxy
+from tests.work.shard_client import ShardClient
+
+
+@pytest.mark.parametrize("kind", ENGINES)
+@pytest.mark.parametrize("name", CASES)
+def test_a_lost_reply_has_one_effect(
+    shard: ShardClient, proxy: LossyProxy, name: str, kind: str
+) -> None:
+    """The engine repeats the call by itself."""
+    assert_one_effect(CASES, name, shard, proxy, kind)
+
+
+def test_every_script_has_a_case(shard: ShardClient) -> None:
+    """New scripts have to pass the same test."""
+    assert uncovered_scripts(CASES, shard, "breaker", "topology") == set()

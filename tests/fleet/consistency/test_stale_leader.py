@@ -1,0 +1,73 @@
+"""Every write of a leader that was paused and replaced is refused, on every shard."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coordq.engine import scripts
+from coordq.engine.call import Call
+from coordq.engine.sync_engine import Engine
+from coordq.errors import StaleEpoch
+from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
+from tests.work.shard_client import ShardClient
+
+SHARDS = 3
+LEASE_MS = 60_000
+"""No lease ends between two dumps."""
+
+
+def first_argument(name: str) -> str:
+    """What the header of a script says of ARGV[1]."""
+    return "".join(scripts.load(name).args[:1])
+
+
+LEADERS_SCRIPTS = [
+    name for name in scripts.names() if first_argument(name).startswith("ARGV[1] epoch ")
+]
+
+
+def send(engine: Engine, name: str, shard: int, epoch: int) -> Any:
+    """Call a script of the leader under an epoch, with arguments that do not matter."""
+    rest = ("0",) * (len(scripts.load(name).args) - 1)
+    return engine.run(Call(name, shard, (epoch, *rest), lambda reply: reply))
+
+
+def test_the_scripts_of_the_leader_are_found() -> None:
+    """An empty list would pass every test."""
+    assert {
+        "work/reclaim_expired",
+        "work/cleanup",
+        "fleet/add_leader_events",
+        "fleet/publish_epoch",
+    } <= set(LEADERS_SCRIPTS)
+
+
+@pytest.mark.parametrize("name", LEADERS_SCRIPTS)
+def test_writes_of_a_stale_leader_change_nothing(engine: Engine, name: str) -> None:
+    """For every script that takes an epoch, on every shard that the new leader has reached."""
+    shards = [ShardClient(engine, shard_index) for shard_index in range(SHARDS)]
+    old = engine.run(acquire_leadership(LeaderCandidate("old", LEASE_MS))).leader.epoch
+    shards[0].execute("DEL", shards[0].key("leader"))
+    new = engine.run(acquire_leadership(LeaderCandidate("new", LEASE_MS))).leader.epoch
+    for shard in shards:
+        engine.run(publish_epoch(shard.shard, new))
+        before = shard.dump()
+
+        with pytest.raises(StaleEpoch) as refused:
+            send(engine, name, shard.shard, old)
+
+        assert refused.value.epoch == new
+        assert shard.dump() == before
+
+
+def test_a_shard_learns_the_epoch_from_the_first_write(
+    engine: Engine,
+) -> None:
+    """A service may be faster than the announcement, or the shard was away then."""
+    engine.run(publish_epoch(1, 5))
+    send(engine, "work/promote_due", 1, 7)
+
+    with pytest.raises(StaleEpoch):
+        send(engine, "work/promote_due", 1, 5)

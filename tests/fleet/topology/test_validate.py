@@ -1,0 +1,277 @@
+"""Validation of topologies: all problems are found, and name their agents."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import networkx as nx
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coordq.errors import InvalidInput, InvalidName, InvalidTopology
+from coordq.fleet.topology.factory import make_topology
+from coordq.fleet.topology.metrics import measure
+from coordq.fleet.topology.topology import Pair, Topology, read_topology
+from coordq.fleet.topology.validate import check_topology, count_links, find_problems
+
+AB = ("a", "b", "c", "d", "e", "f")
+
+
+def graph(*links: str, members: str = "", **given: Any) -> Topology:
+    """A graph from two-letter links."""
+    return make_topology("graph", list(members), links=[tuple(link) for link in links], **given)
+
+
+WRONG: list[tuple[Topology, str, tuple[str, ...]]] = [
+    (make_topology("mesh"), "size", ()),
+    (make_topology("ring", ["a", "b"]), "size", ("a", "b")),
+    (make_topology("ring", ["a"]), "size", ("a",)),
+    (make_topology("mesh", ["a", "b", "a"]), "duplicate", ("a",)),
+    (make_topology("star", ["a", "b"], hub="z"), "unknown-agent", ("z",)),
+    (Topology("star", ("a", "b")), "hub", ()),
+    (make_topology("tree", ["a", "b"], reports={"b": "z"}), "unknown-agent", ("z",)),
+    (make_topology("tree", ["a", "b", "c"], reports={"b": "a"}), "roots", ("a", "c")),
+    (make_topology("tree", ["a", "b"], reports=[("b", "a"), ("a", "b")]), "cycle", ("a", "b")),
+    (make_topology("tree", ["a", "b", "c"], reports=[("b", "a"), ("c", "a"), ("c", "b")]),
+     "two-managers", ("c",)),
+    (make_topology("tree", ["a"], reports={"a": "a"}), "self-loop", ("a",)),
+    (make_topology("groups", ["a", "b"], groups=[["a", "b"], ["b"]]), "duplicate", ("b",)),
+    (make_topology("groups", ["a"], groups=[["a", "z"]]), "unknown-agent", ("z",)),
+    (make_topology("groups", ["a", "b", "c"], groups=[["a", "b"]]), "orphan", ("c",)),
+    (graph("ab", "cc"), "self-loop", ("c",)),
+    (graph("ab", members="abc"), "orphan", ("c",)),
+    (graph("ab", "cd", "de"), "disconnected", ("a", "b")),
+    (graph("ab", "bc", "ca", acyclic=True), "cycle", ("a", "b", "c")),
+    (graph("ab", "bc", "ca", acyclic=True, one_way=True), "cycle", ("a", "b", "c")),
+    (graph("ab", "az", members="ab"), "unknown-agent", ("z",)),
+    (graph("ab", "bc", reports=[("c", "a")]), "unlinked-report", ("c",)),
+    (graph("ab", one_way=True, reports=[("b", "a")]), "unlinked-report", ("b",)),
+    (graph("ab", "bc", reports=[("a", "b"), ("b", "a")]), "cycle", ("a", "b")),
+    (make_topology("star", ["a", "b", "c"], degree_max=1), "degree", ("a",)),
+    (make_topology("mesh", ["a", "b", "c"], degree_max=1), "degree", ("a", "b", "c")),
+    (graph("ab", "ac", "ad", degree_max=2), "degree", ("a",)),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("topology", "rule", "agents"), WRONG)
+def test_problems_have_a_rule_and_agents(
+    topology: Topology, rule: str, agents: tuple[str, ...]
+) -> None:
+    """A program reads these, a person the message."""
+    with pytest.raises(InvalidTopology) as caught:
+        check_topology(topology)
+
+    assert caught.value.code == "invalid-topology"
+    assert caught.value.rule == rule
+    assert tuple(sorted(caught.value.agents)) == agents
+    assert all(agent in str(caught.value) for agent in agents)
+
+
+def test_all_problems_are_reported_at_once() -> None:
+    """The message has the first one and counts the others."""
+    with pytest.raises(InvalidTopology, match="2 more wrong") as caught:
+        check_topology(graph("ab", "cd", "ee", members="abb"))
+
+    rules = [one["rule"] for one in caught.value.problems]
+    assert rules == ["duplicate", "unknown-agent", "self-loop"]
+
+
+def test_unregistered_agents_are_reported_if_checked() -> None:
+    """A plan for future agents is no mistake."""
+    (found,) = find_problems(make_topology("mesh", ["a", "b"]), registered={"a"})
+
+    assert (found.rule, found.agents) == ("unregistered", ("b",))
+
+
+@pytest.mark.parametrize(
+    ("kind", "members", "options", "words"),
+    [
+        ("circle", ["a"], {}, "use one of mesh"),
+        ("mesh", "abc", {}, "list of names"),
+        ("mesh", 5, {}, "list of names"),
+        ("mesh", ["a"], {"hub": "a"}, "has no option 'hub'"),
+        ("star", ["a"], {"links": []}, "has no option 'links'"),
+        ("tree", ["a", "b"], {"fanout": 0}, "whole number"),
+        ("tree", ["a", "b"], {"fanout": True}, "whole number"),
+        ("tree", ["a", "b"], {"reports": "ba"}, "pairs of names"),
+        ("tree", ["a", "b"], {"reports": [("b",)]}, "no pair"),
+        ("groups", ["a", "b"], {"group_size": "two"}, "whole number"),
+        ("groups", ["a", "b"], {"groups": "ab"}, "lists of names"),
+        ("groups", ["a", "b"], {"groups": ["ab"]}, "list of names"),
+        ("graph", ["a"], {"links": ["ab"]}, "no pair"),
+        ("graph", ["a"], {"links": 5}, "pairs of names"),
+        ("graph", ["a"], {"one_way": "yes"}, "True or False"),
+        ("mesh", ["a"], {"degree_max": -1}, "whole number"),
+        ("mesh", ["a"], {"degree_max": 1.5}, "whole number"),
+        ("mesh", ["a"], {"non_members": "maybe"}, "refuse, allow"),
+        ("mesh", ["a"], {"in_flight": "drop"}, "deliver, return"),
+        ("mesh", ["a"], {"adapt": 5}, "settings by name"),
+        ("mesh", ["a"], {"adapt": {"stars": 5}}, "adapt has no 'stars'"),
+        ("auto", ["a"], {"adapt": {"star_max": 0}}, "from 1 to 1000"),
+        ("auto", ["a"], {"adapt": {"star_max": 8.5}}, "from 1 to 1000"),
+        ("auto", ["a"], {"adapt": {"slack": "none"}}, "from 0.05 to 0.9"),
+        ("auto", ["a"], {"adapt": {"settle_s": -1}}, "from 0 to 86400"),
+        ("auto", ["a"], {"adapt": {"settle_s": float("nan")}}, "from 0 to 86400"),
+        ("auto", ["a"], {"adapt": {"star_max": 30}}, "too close"),
+        ("mesh", [f"a{n}" for n in range(5001)], {}, "too many"),
+    ],
+)
+def test_invalid_arguments_are_refused(
+    kind: str, members: Any, options: dict[str, Any], words: str
+) -> None:
+    """Before anything is sent."""
+    with pytest.raises(InvalidTopology, match=words):
+        make_topology(kind, members, **options)
+
+
+@pytest.mark.parametrize("name", ["", "a b", ":a", "x" * 101, None, 5])
+def test_invalid_names_are_refused(name: Any) -> None:
+    """They are used on command lines and in keys."""
+    with pytest.raises(InvalidName):
+        make_topology("mesh", [name])
+
+
+@pytest.mark.parametrize("facts", [None, [], "mesh", {}, {"kind": "mesh", "size": 3}, {"kind": []}])
+def test_invalid_json_is_refused(facts: Any) -> None:
+    """It can hold anything."""
+    with pytest.raises(InvalidInput):
+        read_topology(facts)
+
+
+# -- random graphs ---------------------------------------------------------------------------------
+
+NODES = list(AB)
+PAIRS = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES))
+
+
+@given(
+    links=st.lists(PAIRS, max_size=12),
+    one_way=st.booleans(),
+    acyclic=st.booleans(),
+    degree_max=st.integers(0, 4),
+)
+def test_validation_agrees_with_transitive_closure(
+    *, links: list[Pair], one_way: bool, acyclic: bool, degree_max: int
+) -> None:
+    """That is simple code, which does not use networkx."""
+    topology = make_topology(
+        "graph", NODES, links=links, one_way=one_way, acyclic=acyclic, degree_max=degree_max
+    )
+
+    rules = {one.rule for one in find_problems(topology)}
+
+    if any(a == b for a, b in links):
+        assert rules == {"self-loop"}
+        return
+    both = {pair for a, b in links for pair in ((a, b), (b, a))}
+    alone = {n for n in NODES if not any(n in pair for pair in links)}
+    joined = closure(both)
+    parts = {frozenset(m for m in NODES if m == n or (n, m) in joined) for n in NODES}
+    assert ("orphan" in rules) == bool(alone)
+    assert ("disconnected" in rules) == (len([part for part in parts if len(part) > 1]) > 1)
+    assert ("cycle" in rules) == (acyclic and has_cycle(links, parts, one_way=one_way))
+    over = any(sum(n in pair for pair in {tuple(sorted(p)) for p in links}) > degree_max
+               for n in NODES)  # fmt: skip
+    assert ("degree" in rules) == (degree_max > 0 and over)
+
+
+@given(links=st.lists(PAIRS, max_size=12), one_way=st.booleans())
+def test_validation_agrees_with_networkx(*, links: list[Pair], one_way: bool) -> None:
+    """A valid graph is connected, and a forest or acyclic."""
+    topology = make_topology("graph", NODES, links=links, one_way=one_way, acyclic=True)
+    drawn = nx.DiGraph() if one_way else nx.Graph()
+    drawn.add_nodes_from(NODES)
+    drawn.add_edges_from(links)
+
+    fits = nx.is_directed_acyclic_graph(drawn) if one_way else nx.is_forest(drawn)
+    right = nx.is_connected(nx.Graph(drawn)) and fits and nx.number_of_selfloops(drawn) == 0
+
+    assert (find_problems(topology) == ()) == right
+
+
+@given(st.dictionaries(st.sampled_from(NODES), st.sampled_from(NODES)))
+def test_valid_trees_are_arborescences(reports: dict[str, str]) -> None:
+    """They have one root and all members."""
+    drawn = nx.DiGraph([(high, low) for low, high in reports.items()])
+    drawn.add_nodes_from(NODES)
+
+    assert (
+        find_problems(make_topology("tree", NODES, reports=reports)) == ()
+    ) == nx.is_arborescence(drawn)
+
+
+def closure(pairs: set[Pair]) -> set[Pair]:
+    """The transitive closure."""
+    known = set(pairs)
+    while True:
+        more = {(a, d) for a, b in known for c, d in known if b == c} - known
+        if not more:
+            return known
+        known |= more
+
+
+def has_cycle(links: list[Pair], parts: set[frozenset[str]], *, one_way: bool) -> bool:
+    """One-way: an agent reaches itself. Else: a part has as many links as members."""
+    if one_way:
+        return any(a == b for a, b in closure(set(links)))
+    edges = {tuple(sorted(link)) for link in links}
+    return any(sum(a in part for a, _ in edges) >= len(part) for part in parts)
+
+
+# -- arrangement -----------------------------------------------------------------------------------
+
+
+@given(st.integers(1, 60), st.integers(1, 9), st.sampled_from(["mesh", "star", "tree", "groups"]))
+def test_arranged_topologies_are_valid(size: int, width: int, kind: str) -> None:
+    """For any number of agents."""
+    options = {"tree": {"fanout": width}, "groups": {"group_size": width}}.get(kind, {})
+    topology = make_topology(kind, [f"a{n}" for n in range(size)], **options)
+
+    assert find_problems(topology) == ()
+    assert read_topology(topology.to_json()) == topology
+
+
+def test_groups_are_filled_evenly() -> None:
+    """No group is small while others are full."""
+    made = make_topology("groups", [f"a{n}" for n in range(10)], group_size=4)
+
+    assert sorted(len(group) for group in made.groups) == [3, 3, 4]
+
+
+def test_members_are_taken_from_the_options() -> None:
+    """Links, reports and groups name them."""
+    assert graph("ab", "bc").members == ("a", "b", "c")
+    assert make_topology("tree", reports={"b": "a", "c": "b"}).members == ("a", "b", "c")
+    assert make_topology("groups", groups=[["a", "b"], ["c"]]).members == ("a", "b", "c")
+
+
+# -- metrics ---------------------------------------------------------------------------------------
+
+
+def test_metrics_show_single_points_of_failure() -> None:
+    """As `coordq topology check` prints them."""
+    star, ring = measure(make_topology("star", AB)), measure(make_topology("ring", AB))
+    tree, mesh = measure(make_topology("tree", AB, fanout=2)), measure(make_topology("mesh", AB))
+
+    assert (star.single_points_of_failure, star.diameter, star.most_links) == (("a",), 2, 5)
+    assert (ring.single_points_of_failure, ring.diameter, ring.links) == ((), 3, 6)
+    assert (tree.single_points_of_failure, tree.diameter) == (("a", "b", "c"), 4)
+    assert (mesh.single_points_of_failure, mesh.diameter, mesh.links) == ((), 1, 15)
+
+
+@given(st.integers(1, 30), st.sampled_from(["mesh", "star", "tree", "groups"]))
+def test_metrics_agree_with_networkx(size: int, kind: str) -> None:
+    """Some are known from the kind, and not measured."""
+    topology = make_topology(kind, [f"a{n}" for n in range(size)])
+    drawn = nx.Graph(list(topology.all_links()))
+    drawn.add_nodes_from(topology.members)
+
+    seen = measure(topology)
+
+    assert seen.links == drawn.number_of_edges()
+    assert seen.diameter == nx.diameter(drawn)
+    assert set(seen.single_points_of_failure) == set(nx.articulation_points(drawn))
+    assert dict(count_links(topology)) | {one: 0 for one in topology.members if size == 1} == dict(
+        drawn.degree()
+    )

@@ -1,0 +1,132 @@
+"""Chapter 23. Waiting inside a task.
+
+A task can wait for other tasks, an approval, a signal or a timer. Meanwhile it is suspended and
+occupies no worker. When the wait is over, the handler runs again from its start, and this time the
+waiting call returns at once.
+
+So the code before a wait runs more than once. Put side effects that must not be repeated into a
+child task (`ctx.spawn`), or guard them with a checkpoint.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from coordq import Client, TaskState
+from tests.waiting import wait_until
+
+AGENTS = """
+from coordq import Agent, Context
+from coordq.errors import ApprovalRejected, WaitExpired
+
+agent = Agent("worker")
+
+
+@agent.task
+async def square(n: int) -> int:
+    return n * n
+
+
+@agent.task(max_attempts=1)
+async def broken() -> None:
+    raise ValueError("no")
+
+
+@agent.task
+async def total(ctx: Context, numbers: list[int]) -> int:
+    parts = [await ctx.spawn(square, {"n": n}) for n in numbers]
+    return sum(await ctx.wait_for(parts))
+
+
+@agent.task
+def total_in_a_thread(ctx: Context, numbers: list[int]) -> int:
+    parts = [ctx.spawn(square, {"n": n}) for n in numbers]
+    return sum(ctx.wait_for(parts))
+
+
+@agent.task
+async def collect_errors(ctx: Context) -> list[str]:
+    parts = [await ctx.spawn("square", {"n": 3}), await ctx.spawn("broken")]
+    good, bad = await ctx.wait_for(parts, return_errors=True)
+    return [str(good), bad.code]
+
+
+@agent.task
+async def deploy(ctx: Context, version: str) -> str:
+    try:
+        approval = await ctx.wait_approval("deploy", timeout=3600)
+    except ApprovalRejected as rejection:
+        return f"not deployed: {rejection.by} said {rejection.note}"
+    return f"{version} deployed to {approval['region']}"
+
+
+@agent.task
+async def listen(ctx: Context) -> str:
+    weather = await ctx.wait_signal("weather")
+    try:
+        await ctx.wait_signal("thunder", timeout=0.1)
+    except WaitExpired:
+        return f"{weather}, and nothing since"
+    return "two"
+
+
+@agent.task
+async def nap(ctx: Context) -> int:
+    await ctx.sleep(0.2)
+    return ctx.attempt
+"""
+pytestmark = pytest.mark.usefixtures("worker")
+
+
+def wait_until_suspended(client: Client, task_id: str) -> None:
+    """Waits until the task is suspended."""
+    wait_until(lambda: client.tasks.get(task_id).state is TaskState.SUSPENDED)
+
+
+@pytest.mark.parametrize("task", ["total", "total_in_a_thread"])
+def test_a_task_spawns_children_and_waits_for_their_results(client: Client, task: str) -> None:
+    """Results come in order.
+
+    Child ids derive from the parent's, so a rerun spawns no duplicates.
+    """
+    assert client.tasks.run(task, {"numbers": [1, 2, 3]}, wait_timeout=60) == 14
+
+
+def test_errors_of_children_can_be_returned(client: Client) -> None:
+    """`wait_for` raises `TaskFailed` or `TaskCancelled`, or returns them with `return_errors`."""
+    assert client.tasks.run("collect_errors", wait_timeout=60) == ["9", "task-failed"]
+
+
+def test_a_task_waits_for_an_approval(client: Client) -> None:
+    """`wait_approval` returns the approver's `value`. The command is `coordq approve <id>`."""
+    handle = client.tasks.enqueue("deploy", {"version": "1.2"})
+    wait_until_suspended(client, handle.id)
+
+    client.tasks.approve(handle.id, by="ann", value={"region": "eu"})
+
+    assert handle.result(timeout=60) == "1.2 deployed to eu"
+
+
+def test_a_rejected_approval_raises_in_the_handler(client: Client) -> None:
+    """`ApprovalRejected` has the person's name and note. If uncaught, it fails the attempt."""
+    handle = client.tasks.enqueue("deploy", {"version": "1.3"})
+    wait_until_suspended(client, handle.id)
+
+    client.tasks.reject(handle.id, by="bob", note="not on a Friday")
+
+    assert handle.result(timeout=60) == "not deployed: bob said not on a Friday"
+
+
+def test_a_signal_resumes_all_tasks_that_wait_for_it(client: Client) -> None:
+    """Each task gets the signal's value. A wait that times out raises `WaitExpired`."""
+    handles = [client.tasks.enqueue("listen") for _ in range(2)]
+    for handle in handles:
+        wait_until_suspended(client, handle.id)
+
+    assert client.tasks.signal("weather", "rain") == 2
+    assert [handle.result(timeout=60) for handle in handles] == ["rain, and nothing since"] * 2
+
+
+def test_sleep_suspends_the_task(client: Client) -> None:
+    """`ctx.sleep` can last for months: it occupies no worker and uses no attempt."""
+    assert client.tasks.run("nap", wait_timeout=60) == 1

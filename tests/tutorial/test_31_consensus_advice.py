@@ -1,0 +1,55 @@
+"""Chapter 31. Choosing a consensus strategy.
+
+`advise_consensus` recommends how a number of agents should reach agreement. It only gives advice,
+and runs no protocol.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+import coordq
+from coordq.errors import UnsatisfiableRequirements
+from tests.tutorial.conftest import Shell
+
+
+def test_raft_is_recommended_for_a_few_agents() -> None:
+    """A majority decides, so two of five agents may fail."""
+    advice = coordq.advise_consensus(5)
+
+    assert (advice.strategy, advice.voters, advice.quorum, advice.tolerates) == ("raft", 5, 3, 2)
+
+
+def test_gossip_is_recommended_for_many_agents() -> None:
+    """Gossip fits when eventual consistency is enough."""
+    advice = coordq.advise_consensus(300, consistency="eventual")
+
+    assert (advice.strategy, advice.rounds) == ("gossip", 6)
+
+
+def test_byzantine_faults_need_a_larger_quorum() -> None:
+    """Tolerating f agents that give false answers takes 3f + 1 agents."""
+    advice = coordq.advise_consensus(10, faults="byzantine")
+
+    assert (advice.strategy, advice.quorum, advice.tolerates) == ("byzantine", 7, 3)
+
+
+def test_advice_lists_its_limitations() -> None:
+    """The advice also names the rule that selected the strategy."""
+    advice = coordq.advise_consensus(40)
+
+    assert (advice.strategy, advice.rule) == ("hybrid", "large")
+    assert any("lies" in sentence for sentence in advice.limitations)
+
+
+def test_impossible_requirements_are_refused_with_alternatives() -> None:
+    """No strategy is both strongly consistent and available on all sides of a network partition."""
+    with pytest.raises(UnsatisfiableRequirements) as caught:
+        coordq.advise_consensus(9, on_partition="available")
+
+    assert len(caught.value.possible) == 2
+
+
+def test_advice_on_the_command_line(shell: Shell) -> None:
+    """`coordq advise` needs no Redis."""
+    assert "strategy\thierarchical" in shell("advise", "--agents", "1000")
