@@ -79,7 +79,7 @@ def read_clock(fields: Any, channel: str) -> CausalClock:
         raise ValueError("a clock is a publisher, a number and what it comes after")
     publisher, number, *rest = fields
     if type(publisher) is not str or not publisher or type(number) is not int or number < 1:
-        raise ValueError(f"{publisher!r} and {number!r} are no publisher and number")
+        raise ValueError(f"{publisher!r} and {number!r} are not a publisher and a number")
     after: dict[Stream, int] = {}
     predecessors = rest[0] if rest else {}
     if type(predecessors) is not dict or not all(
@@ -89,7 +89,7 @@ def read_clock(fields: Any, channel: str) -> CausalClock:
     for where, counts in predecessors.items():
         for who, count in counts.items():
             if type(count) is not int or count < 1:
-                raise ValueError(f"{count!r} is no number of a message")
+                raise ValueError(f"{count!r} is not a message number")
             after[where or channel, who or publisher] = count
     if len(after) > READ_MAX:
         raise ValueError(f"a clock names {len(after):,} messages")

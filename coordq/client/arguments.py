@@ -47,7 +47,7 @@ def position(after: object) -> str:
     text = str(after)
     if _POSITION.match(text) is None:
         raise InvalidOption(
-            f'after={after!r} is no position in the event stream: use the `at` of an event, "0" '
+            f'after={after!r} is not a position in the event stream: use the `at` of an event, "0" '
             'for all that is kept, or "$" for events from now on.',
             option="after",
         )

@@ -148,20 +148,20 @@ class GroupConfig(Table):
     def _check_combinations(self) -> Self:
         scales = self.min is not None or self.max is not None
         if scales and self.workers is not None:
-            raise ValueError("workers goes with neither min nor max: write one or the other")
+            raise ValueError("workers cannot be used with min or max: write one or the other")
         if "autoscale" in self.model_fields_set and not scales:
             raise ValueError("autoscale needs a range: write min and max instead of workers")
         if self.min is not None and self.max is None:
-            raise ValueError("min stands alone: write max as well")
+            raise ValueError("min needs max: write max as well")
         if self.max is not None and self.min_workers > self.max:
             raise ValueError(
                 f"min = {self.min_workers} is above max = {self.max}: write min <= max"
             )
         if scales and not self.min_workers and not self.queues:
-            raise ValueError("min = 0 needs queues: without a worker nobody knows what to look at")
+            raise ValueError("min = 0 needs queues: list the queues whose tasks start a worker")
         if self.lease is not None and self.lease < LEASE_BEATS * self.heartbeat_interval:
             low = LEASE_BEATS * self.heartbeat_interval
-            raise ValueError(f"lease is shorter than three beats: write {low:g}s or more")
+            raise ValueError(f"lease is shorter than three heartbeats: write {low:g}s or more")
         return self
 
     @property
@@ -247,7 +247,7 @@ def _check_names(path: Path, groups: Any) -> None:
     for name in groups if isinstance(groups, dict) else ():
         place = f"[groups.{name}]"
         if name == SUPERVISOR:
-            raise _invalid(path, f"{place} is no group: write [supervisor]")
+            raise _invalid(path, f"{place} is not a group: write [supervisor]")
         try:
             check_short_name("group", name)
         except InvalidName as error:

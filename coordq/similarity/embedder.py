@@ -75,8 +75,8 @@ def choose(embedder: Embedding = None) -> Embedder:
     if callable(embedder):
         return CallableEmbedder(embedder)
     raise InvalidSetting(
-        f"{type(embedder).__name__} is no embedder. Pass a name, an object with name, threshold "
-        "and embed(texts), or a function of a list of texts.",
+        f"{type(embedder).__name__} is not an embedder. Pass a name, an object with name, threshold"
+        " and embed(texts), or a function of a list of texts.",
         embedder=type(embedder).__name__,
     )
 

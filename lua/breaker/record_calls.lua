@@ -49,11 +49,11 @@ local function end_try()
   breaker['@' .. token] = nil
   if not was or breaker.state ~= 'half-open' or breaker.forced then return end
   if outcome == 'bad' then
-    breaker.change_state('open', 'a call that was tried failed')
+    breaker.change_state('open', 'a trial call failed')
   elseif outcome == 'good' then
     local good = redis.call('HINCRBY', breaker.key(), 'good', 1)
     breaker.good = good
-    if good >= breaker.probes then breaker.change_state('closed', good .. ' calls that were tried went well') end
+    if good >= breaker.probes then breaker.change_state('closed', good .. ' trial calls succeeded') end
   end
 end
 
@@ -75,7 +75,7 @@ if breaker.forced then
 elseif breaker.state == 'closed' then
   allowed = 1
 elseif ARGV[9] == '1' then
-  if breaker.state == 'open' and wait == 0 then breaker.change_state('half-open', 'calls are tried') end
+  if breaker.state == 'open' and wait == 0 then breaker.change_state('half-open', 'trial calls allowed') end
   if breaker.state == 'half-open' then
     if not breaker['@' .. nonce] and breaker.count_probes() + (tonumber(breaker.good or '') or 0) < breaker.probes then
       breaker['@' .. nonce] = string.format('%.0f', now + tonumber(ARGV[10]))

@@ -40,7 +40,7 @@ local external = redis.call('HGETALL', KEYS[1] .. 'external-agents')
 for i = 1, #external, 2 do
   if not is_external(external[i]) then
     redis.call('HDEL', KEYS[1] .. 'external-agents', external[i])
-    note_offline(external[i], 'it was not heard any more')
+    note_offline(external[i], 'its heartbeats stopped')
     left = left + 1
   end
 end

@@ -38,7 +38,7 @@ for i = 3, #ARGV do
   end
 end
 local known = redis.call('HLEN', members_key)
-for _, field in ipairs({ '*seen', '*memory' }) do known = known - redis.call('HEXISTS', members_key, field) end
+for _, field in ipairs({ '*seen', '*detector_state' }) do known = known - redis.call('HEXISTS', members_key, field) end
 local operator_policy = redis.call('HMGET', policy_key, 'expect', 'writable')
 return {
   now, math.max(seen, last_seen), math.max(0, redis.call('PTTL', KEYS[1] .. 'reclaim-grace')), known, heartbeats, infos,

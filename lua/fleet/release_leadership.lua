@@ -23,5 +23,5 @@ redis.call('DEL', KEYS[1] .. 'leader', KEYS[1] .. 'handover')
 redis.call('SET', KEYS[1] .. 'last-leader', name .. ' resigned')
 redis.call('RPUSH', KEYS[1] .. 'handover', name)
 redis.call('PEXPIRE', KEYS[1] .. 'handover', TOKEN_MS)
-add_leader_event(leader.epoch, 'leader-resigned', name, 'leads no more; its epoch was ' .. leader.epoch)
+add_leader_event(leader.epoch, 'leader-resigned', name, 'no longer leads; its epoch was ' .. leader.epoch)
 return 1

@@ -22,7 +22,7 @@ if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return { 'unknown'
 local hosts = count_hosts(name)
 if hosts > 0 then return { 'hosted', hosts } end
 local left = redis.call('HDEL', KEYS[1] .. 'external-agents', name)
-if left == 1 then note_offline(name, 'it said so') end
+if left == 1 then note_offline(name, 'it was unregistered') end
 if ARGV[2] == '0' then return { 'gone', left } end
 for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do remove_pair(worker, name) end
 redis.call('HDEL', KEYS[1] .. 'agents', name)

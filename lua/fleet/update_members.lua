@@ -48,5 +48,5 @@ end
 for i = 3, #ARGV, 4 do
   replies[#replies + 1] = change(ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3])
 end
-if ARGV[2] ~= '' then redis.call('HSET', members_key, '*memory', ARGV[2]) end
+if ARGV[2] ~= '' then redis.call('HSET', members_key, '*detector_state', ARGV[2]) end
 return replies

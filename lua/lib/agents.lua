@@ -118,7 +118,7 @@ end
 -- Returns true when this was the last worker that hosted the agent.
 local function remove_host(worker, name)
   if remove_pair(worker, name) == 1 and not is_online(name) then
-    note_offline(name, 'worker ' .. worker .. ' was the last that had it')
+    note_offline(name, 'worker ' .. worker .. ' was its last host')
     return true
   end
   return false
@@ -139,6 +139,6 @@ local function set_stand_in(name, by, who)
   end
   redis.call('HSET', KEYS[1] .. 'stand-ins', name, by .. ' ' .. who .. ' ' .. string.format('%.0f', now))
   note_changed(name)
-  add_leader_event('0', 'stand-in', name, by .. ' stands in for it, says ' .. who)
+  add_leader_event('0', 'stand-in', name, by .. ' stands in for it, set by ' .. who)
   return 'ok'
 end

@@ -32,7 +32,7 @@ local function make_conditions()
   -- long: a text that is searched; 64 of its bytes count as one step.
   local function count_step(long)
     steps_left = steps_left - 1 - (long and #long / 64 or 0)
-    if steps_left < 0 then error('the condition looks at too much', 0) end
+    if steps_left < 0 then error('the condition is too expensive', 0) end
   end
 
   -- Returns "empty" for a list or an object without elements.

@@ -43,7 +43,7 @@ local function run_due()
   local function time_out_wait(task)
     if task.state == 'p' and option(task, 'w') then
       remove_from_backlog(task)
-      return end_task(task, 'f', reason_json('timeout', 'what it waited for did not come in time'), 'timeout')
+      return end_task(task, 'f', reason_json('timeout', 'its wait timed out'), 'timeout')
     end
     get_waits().time_out(task)
   end

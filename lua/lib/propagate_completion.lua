@@ -115,7 +115,7 @@ local function make_flows()
     if parent.ended == 'c' then
       remove_from_backlog(other)
       end_task(other, 'c', reason_json('cancelled',
-        'task ' .. parent.id .. ', for which it would stand in, was cancelled'),
+        'task ' .. parent.id .. ', whose fallback it is, was cancelled'),
         'cancelled')
     else
       resolver.skip_task(other, 'task ' .. parent.id .. ' did not need it')

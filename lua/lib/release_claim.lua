@@ -18,7 +18,7 @@ local function release_claim(task, what, crashed)
   task.fence = '0'
   if end_if_cancelled(task, 'cancelled while it ran on ' .. worker) then return end
   if task.crashes >= CRASHES_MAX then
-    end_task(task, 'f', reason_json('poison', 'its worker died ' .. CRASHES_MAX .. ' times at it'), 'poison')
+    end_task(task, 'f', reason_json('poison', 'its worker died ' .. CRASHES_MAX .. ' times running it'), 'poison')
   else
     task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))

@@ -7,7 +7,7 @@ local FLOW_COUNTED_MAX = 20000
 local function repair_unfinished_count(flow, open)
   local left, name = unpack(redis.call('HMGET', KEYS[1] .. 'flow:' .. flow, 'left', 'name'))
   if open == tonumber(left or '') then return end
-  local what = string.format('left was booked as %s, and is %.0f', left or 'nothing', open)
+  local what = string.format('left was stored as %s, but is %.0f', left or 'nothing', open)
   report_problem(flow, { queue = '-', name = name or '-' }, what, 'corrected', function()
     redis.call('HSET', KEYS[1] .. 'flow:' .. flow, 'left', open)
     if open == 0 then get_flows().end_flow(flow) end
@@ -34,14 +34,14 @@ local function repair_flow(flow)
   if not state or state == 'swept' then return end
   if state == 'staged' then
     return repair_flow_index(flow, about, 'flows:ended', now + 3600000,
-      'tasks that were to be added to a flow would have stayed')
+      'tasks staged for a flow had no expiry')
   end
   repair_flow_index(flow, about, 'flows', tonumber(facts[4] or now) or now, 'a flow that was not listed')
   if state == 'building' or state == 'running' or state == 'retrying' then
-    repair_flow_index(flow, about, 'flows:open', now, 'a flow that goes on was not among those')
+    repair_flow_index(flow, about, 'flows:open', now, 'an unfinished flow was not listed as open')
   else
     local delete_at_ms = now + 1000 * (tonumber(facts[3] or 0) or 0)
-    repair_flow_index(flow, about, 'flows:ended', delete_at_ms, 'a flow that has ended would have stayed for ever')
+    repair_flow_index(flow, about, 'flows:ended', delete_at_ms, 'a finished flow had no expiry')
   end
   -- a retry is under way, or the flow is so large that it is counted in pages
   if flow_token(flow) == '' then return end

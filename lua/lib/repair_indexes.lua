@@ -8,7 +8,7 @@ local function repair_lease(member)
   local task = load_record(id)
   if task and task.state == 'r' and task.fence == string.sub(member, 24) then return end
   if not zset_has('lease', member) then return end
-  report_problem(id, task, 'a lease of a claim that there is not', 'taken away', function()
+  report_problem(id, task, 'a lease without a claim', 'removed', function()
     redis.call('ZREM', KEYS[1] .. 'lease', member)
   end)
 end
@@ -30,8 +30,8 @@ local function repair_due(member)
   end
   if limit and alive or task and not limit and task.state == 'd' then return end
   if not zset_has('due', member) then return end
-  local what = limit and 'a time limit of a task that has ended' or 'a moment of a task that is not scheduled'
-  report_problem(string.sub(member, -22), task, what, 'taken away', function()
+  local what = limit and 'a time limit of a task that has ended' or 'a due time of a task that is not scheduled'
+  report_problem(string.sub(member, -22), task, what, 'removed', function()
     redis.call('ZREM', KEYS[1] .. 'due', member)
   end)
 end
@@ -41,14 +41,14 @@ local function repair_dead(id)
   if task and task.state == 'f' then return end
   if not task and redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 then return end
   if not zset_has('dead', id) then return end
-  local what = task and 'listed as a dead letter that it is not' or 'a dead letter that is gone was listed'
-  report_problem(id, task, what, 'struck off', function() redis.call('ZREM', KEYS[1] .. 'dead', id) end)
+  local what = task and 'wrongly listed as a dead letter' or 'a dead letter that is gone was listed'
+  report_problem(id, task, what, 'removed', function() redis.call('ZREM', KEYS[1] .. 'dead', id) end)
 end
 
 local function repair_cancel(id)
   local task = load_record(id)
   if task and task.state == 'r' or redis.call('SISMEMBER', KEYS[1] .. 'cancels', id) == 0 then return end
-  report_problem(id, task, 'a worker should cancel it, but it does not run', 'struck off', function()
+  report_problem(id, task, 'a cancel request for a task that is not running', 'removed', function()
     redis.call('SREM', KEYS[1] .. 'cancels', id)
   end)
 end
@@ -57,7 +57,7 @@ local function repair_payload(id)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or redis.call('EXISTS', KEYS[1] .. 'p:' .. id) == 0 then
     return
   end
-  report_problem(id, nil, 'arguments of a task that there is not', 'deleted', function()
+  report_problem(id, nil, 'arguments of a missing task', 'deleted', function()
     redis.call('UNLINK', KEYS[1] .. 'p:' .. id)
   end)
 end
@@ -113,11 +113,11 @@ local function repair_ready_list(rest)
   if not queue then
     local length = redis.call('LLEN', key)
     if length == 0 or length > 1000 or is_known_list(rest) then return end
-    return report_problem(rest, nil, 'a line of tasks that are gone', 'deleted',
+    return report_problem(rest, nil, 'a ready list of missing tasks', 'deleted',
       function() redis.call('UNLINK', key) end)
   end
   if is_indexed(queue, list) then return end
-  report_problem(queue, { queue = queue, name = '-' }, 'nobody knew of its line ' .. list, 'made known', function()
+  report_problem(queue, { queue = queue, name = '-' }, 'the index lacked its ready list ' .. list, 'indexed', function()
     local cut = string.find(list, '~', 1, true)
     if cut then get_fairness().add_tenant(queue, string.sub(list, 1, cut), string.sub(list, cut + 1)) end
     update_ready_index(queue, cut and string.sub(list, 1, cut) or list)

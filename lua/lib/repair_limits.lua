@@ -22,7 +22,7 @@ end
 local function repair_slot_holder(task)
   if not get_limits().has_flag(task, 'h') then return end
   if task.state == 'q' and not zset_has('due', 'h' .. task.id) then
-    report_problem(task.id, task, 'it would have held slots of limits until somebody started it', 'for a minute',
+    report_problem(task.id, task, 'its reserved limit slots had no expiry', 'expiry set',
       function()
       get_limits().keep_for_a_minute(task)
     end)
@@ -33,7 +33,7 @@ local function repair_slot_holder(task)
   for _, slot in ipairs(get_limits().slots_of(task)) do
     local limit = get_limits().get(slot)
     if limit and limit.concurrency > 0 then
-      report_problem(task.id, task, 'limit ' .. slot .. ' did not know that it holds a slot', 'counted', function()
+      report_problem(task.id, task, 'limit ' .. slot .. ' did not count its slot', 'counted', function()
         redis.call('ZADD', KEYS[1] .. 'slots:' .. slot, tonumber(string.sub(task.id, 1, 9), 32) or 0, task.id)
       end)
     end
@@ -44,7 +44,7 @@ local function repair_waiting_task(slot, entry)
   local id = string.sub(entry, 1, 22)
   local task = load_record(id)
   if task and task.state == 'q' then return true end
-  report_problem(id, task, 'limit ' .. slot .. ' held it up, but it is not ready', 'struck off', function()
+  report_problem(id, task, 'limit ' .. slot .. ' listed it, but it is not ready', 'removed', function()
     redis.call('ZREM', KEYS[1] .. 'limit-waiting:' .. slot, entry)
   end)
   return false
@@ -58,13 +58,13 @@ local function repair_limit_waiting(slot)
   end
   if not first then return end
   if redis.call('SISMEMBER', KEYS[1] .. 'limits-with-waiting', slot) == 0 then
-    report_problem(slot, nil, 'nobody knew that tasks wait for this limit', 'made known', function()
+    report_problem(slot, nil, 'a limit with waiting tasks was not indexed', 'indexed', function()
       redis.call('SADD', KEYS[1] .. 'limits-with-waiting', slot)
     end)
   end
   local room, later = get_limits().free_places(slot, first)
   if room == 0 and later >= get_limits().FOR_EVER or zset_has('due', 'l' .. slot) then return end
-  report_problem(slot, nil, 'nothing would have brought back who waits for this limit', 'brought back', function()
+  report_problem(slot, nil, 'tasks waiting for this limit had no wake-up time', 'woken', function()
     get_limits().wake(slot)
   end)
 end

@@ -14,7 +14,7 @@ local function repair_running(task)
       release_claim(task, 'released', false)
     end)
   elseif string.find(task.flags, '[xk]') and redis.call('SISMEMBER', KEYS[1] .. 'cancels', task.id) == 0 then
-    report_problem(task.id, task, 'it shall be cancelled, but its worker was not told', 'told again', function()
+    report_problem(task.id, task, 'its cancel request was missing', 'requested again', function()
       redis.call('SADD', KEYS[1] .. 'cancels', task.id)
     end)
   end
@@ -22,7 +22,7 @@ end
 
 local function repair_scheduled(task)
   if zset_has('due', task.id) then return end
-  report_problem(task.id, task, 'it was scheduled for no moment', 'due now', function()
+  report_problem(task.id, task, 'it was scheduled without a due time', 'due now', function()
     redis.call('ZADD', KEYS[1] .. 'due', now, task.id)
     wake_workers(task.queue, ready_list_of(task), 1)
   end)
@@ -50,7 +50,7 @@ local function repair_total_timeout(task)
   local total_ms = option(task, 'd')
   if not total_ms or string.find(task.flags, 'k', 1, true) then return end
   if zset_has('due', 'y' .. task.id) then return end
-  report_problem(task.id, task, 'the end of its total timeout was not set', 'it begins anew', function()
+  report_problem(task.id, task, 'the end of its total timeout was not set', 'timeout restarted', function()
     redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', now + total_ms), 'y' .. task.id)
   end)
 end
@@ -59,7 +59,7 @@ local function repair_route(task)
   local route = route_of(ready_list_of(task))
   if not string.find(route, '@', 1, true) then return end
   if redis.call('SISMEMBER', KEYS[1] .. 'routes', task.queue .. ' ' .. route) == 1 then return end
-  report_problem(task.id, task, 'no worker could learn what it requires', 'made known', function()
+  report_problem(task.id, task, 'its requirements were not indexed', 'indexed', function()
     redis.call('SADD', KEYS[1] .. 'routes', task.queue .. ' ' .. route)
     add_markers(task.queue, '*', 8)
   end)
@@ -99,7 +99,7 @@ local function repair_missing_entry(id)
   local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
   local entry = task.since ~= '0' and id .. encode_ms(tonumber(task.since)) or id
   if redis.call('LPOS', key, entry) or entry ~= id and redis.call('LPOS', key, id) then return end
-  report_problem(id, task, 'it was ready and stood in no line', 'it stands in line', function()
+  report_problem(id, task, 'it was ready, but in no ready list', 'requeued', function()
     push_ready(task.queue, list, { entry })
   end)
 end

@@ -6,7 +6,7 @@ local function fail_task(task, reason, message)
 end
 
 local function resume_task(task, what)
-  report_problem(task.id, task, what, 'it goes on', function()
+  report_problem(task.id, task, what, 'resumed', function()
     get_waits().resume(task, nil, nil)
   end)
 end
@@ -38,7 +38,7 @@ local function repair_wait_for_tasks(task, wait)
     if other and not string.find('sfc', other.state, 1, true) then
       open = open + 1
       if not has_edge(id, task.id .. 'aw') or not string.find(other.flags, 'm', 1, true) then
-        report_problem(task.id, task, 'the end of task ' .. id .. ' would not have woken it', 'it will', function()
+        report_problem(task.id, task, 'the end of task ' .. id .. ' would not have woken it', 'registered', function()
           get_waits().add_child(other, task.id .. 'aw')
         end)
       end
@@ -49,7 +49,7 @@ local function repair_wait_for_tasks(task, wait)
   if open + propagating == 0 then return resume_task(task, 'the tasks that it waited for had ended') end
   local stored = tonumber(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'open') or '') or 0
   if stored >= open and stored <= open + propagating then return end
-  report_problem(task.id, task, 'it waited for ' .. stored .. ' tasks of which ' .. open .. ' go on', 'counted anew',
+  report_problem(task.id, task, 'it waited for ' .. stored .. ' tasks instead of ' .. open, 'recounted',
     function()
     redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, 'open', open)
   end)
@@ -57,7 +57,7 @@ end
 
 local function repair_suspended(task)
   local wait = get_waits().get(task)
-  if not wait then return resume_task(task, 'nobody knew what it waited for') end
+  if not wait then return resume_task(task, 'it was suspended without a wait record') end
   if not option(task, 'f') and not zset_has('waiting', task.id) then
     report_problem(task.id, task, 'a task that waits was not listed', 'listed', function()
       redis.call('ZADD', KEYS[1] .. 'waiting', task.since, task.id)
@@ -71,10 +71,10 @@ local function repair_suspended(task)
       redis.call('ZADD', KEYS[1] .. 'due', over, 'z' .. task.id)
     end)
   elseif wait.kind == 'time' and not over then
-    resume_task(task, 'it waited for no moment')
+    resume_task(task, 'it slept without a wake-up time')
   end
   if wait.kind == 'signal' and not zset_has('signal-waiters:' .. wait.name, task.id) then
-    report_problem(task.id, task, 'the signal that it waited for would not have woken it', 'it will', function()
+    report_problem(task.id, task, 'the signal that it waited for would not have woken it', 'registered', function()
       redis.call('ZADD', KEYS[1] .. 'signal-waiters:' .. wait.name, string.format('%.0f', now_us), task.id)
     end)
   elseif wait.kind == 'tasks' then
@@ -96,10 +96,10 @@ local function repair_waiting(task)
   if flow and redis.call('EXISTS', KEYS[1] .. 'flow:' .. flow) == 0 then
     fail_orphan(task, 'the flow that it belonged to was gone')
   elseif not flow and not zset_has('waiting', task.id) then
-    fail_orphan(task, 'it waited for a task that there is not')
+    fail_orphan(task, 'it waited for a missing task')
   elseif string.find(task.flags, 'n', 1, true) and redis.call('EXISTS',
     KEYS[1] .. 'pending-parents:' .. task.id) == 0 then
-    fail_orphan(task, 'what it waited for was forgotten')
+    fail_orphan(task, 'its dependency counters were missing')
   end
 end
 
@@ -115,14 +115,14 @@ local function repair_orphan(subject)
   for parent in string.gmatch(parents, '[^,]+') do
     if will_propagate(parent) then return end
   end
-  fail_orphan(task, 'nobody was before it whose end it could wait for')
+  fail_orphan(task, 'it was waiting, but had no unfinished parent')
 end
 
 -- For an entry of ZSET waiting.
 local function repair_waiting_entry(id)
   local task = load_record(id)
   if task and (task.state == 'w' or task.state == 'p') or not zset_has('waiting', id) then return end
-  report_problem(id, task, 'listed as waiting, and does not wait', 'struck off', function()
+  report_problem(id, task, 'listed as waiting, and does not wait', 'removed', function()
     redis.call('ZREM', KEYS[1] .. 'waiting', id)
   end)
 end
@@ -130,8 +130,8 @@ end
 -- Edges that are still to be fired need a due member.
 local function repair_edge_progress(id)
   if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 0 or zset_has('due', 'e' .. id) then return end
-  report_problem(id, load_record(id), 'its end was told to some of those that waited for it, and not to all',
-    'goes on', function()
+  report_problem(id, load_record(id), 'only some of its dependents were notified of its end',
+    'resumed', function()
     redis.call('ZADD', KEYS[1] .. 'due', now, 'e' .. id)
   end)
 end
@@ -152,7 +152,7 @@ local function repair_signal_waiter(subject)
   local wait = task and task.state == 'p' and get_waits().get(task)
   if wait and wait.kind == 'signal' and wait.name == name then return end
   if not zset_has('signal-waiters:' .. name, id) then return end
-  report_problem(id, task, 'it listened for a signal that it did not wait for', 'no more', function()
+  report_problem(id, task, 'it listened for a signal that it did not wait for', 'removed', function()
     redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. name, id)
   end)
 end

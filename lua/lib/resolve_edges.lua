@@ -99,7 +99,7 @@ local function make_edge_resolver(count_for_flow)
     elseif decision == 'skipped' then
       -- failures that the child had taken on are unhandled now
       if ignored > 0 then count_for_flow(option(task, 'f') or '', 'unhandled', 1) end
-      resolver.skip_task(task, 'the ends of the tasks before it left it out')
+      resolver.skip_task(task, 'the outcomes of its parents did not meet its conditions')
     end
   end
 

@@ -84,7 +84,7 @@ local function finish()
     write_records() -- it may wait for one of these, whose record then gets a flag
     local verdict, path = get_waits().suspend(task, timeout_ms, body)
     if verdict == 'ok' then return 'ok' end
-    local error = { type = 'SenselessWait', reason = verdict, message = 'nothing can come of what it would wait for' }
+    local error = { type = 'InvalidWait', reason = verdict, message = 'its wait could never end' }
     if verdict == 'dependency-cycle' then
       local SHOWN_MAX = 20
       local way = table.concat(path, ', which waits for ', 1, math.min(#path, SHOWN_MAX))

@@ -69,7 +69,7 @@ local function advance()
   redis.call('ZADD', KEYS[1] .. 'schedules', ARGV[6], name)
   if missed == 0 then return end
   redis.call('HINCRBY', key, 'missed', missed)
-  report_skipped(missed .. (id and ' before it' or ' with it') .. ' missed, because nobody led')
+  report_skipped(missed .. (id and ' before it' or ' with it') .. ' missed, because there was no leader')
 end
 
 local function skip(why)

@@ -59,9 +59,9 @@ local repairs = {
   slot = repair_limit_slots, park = repair_limit_waiting, orphan = repair_orphan, listening = repair_signal_waiter,
   ripple = repair_edge_progress, waiting = repair_waiting_entry, flow = repair_flow,
   left = repair_counted_flow,
-  saved = repair_leftover('checkpoint:', 'what was kept by a task that there is not'),
-  need = repair_leftover('pending-parents:', 'what a task needed that there is not'),
-  children = repair_leftover('children:', 'edges from a task that there is not'),
+  saved = repair_leftover('checkpoint:', 'checkpoints of a missing task'),
+  need = repair_leftover('pending-parents:', 'dependency counters of a missing task'),
+  children = repair_leftover('children:', 'edges from a missing task'),
 }
 for at = 3, #ARGV, 2 do repairs[ARGV[at]](ARGV[at + 1]) end
 flush_changes()

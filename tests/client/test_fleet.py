@@ -112,7 +112,7 @@ def test_forgetting_a_silent_worker_releases_its_claims(client: Client, shard: S
     assert client.fleet.status().workers == ()
     (forgotten,) = [event for event in shard.events() if event.kind == "worker-forgotten"]
     assert forgotten.subject == "gone.1-aa"
-    assert forgotten.detail == "by ada, who says it is gone; 1 claim goes back"
+    assert forgotten.detail == "by ada, who declared it dead; 1 claim released"
 
 
 def test_a_live_worker_is_not_forgotten(client: Client, shard: ShardClient) -> None:

@@ -147,7 +147,7 @@ def test_invalid_flow_arguments_are_refused(client: Client) -> None:
         client.flows.graph(chain("a"), format="png")
     with pytest.raises(InvalidOption, match="durability='both'"):
         client.flows.run(chain("a"), durability="both")
-    with pytest.raises(InvalidFlow, match="is no flow"):
+    with pytest.raises(InvalidFlow, match="is not a flow"):
         client.flows.run("chain")  # type: ignore[arg-type]
 
 

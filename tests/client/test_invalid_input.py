@@ -274,13 +274,13 @@ QUERIES = [
     call(
         "events: position",
         "invalid-option",
-        "no position",
+        "not a position",
         lambda c, _: c.events(after="yesterday"),
     ),
     call(
         "events: negative position",
         "invalid-option",
-        "no position",
+        "not a position",
         lambda c, _: c.events(after=-1),
     ),
 ]

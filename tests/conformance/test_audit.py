@@ -40,9 +40,10 @@ def test_damage_on_each_shard_is_repaired(real_engine_url: str, namespace: str) 
         findings = [one.problem for report in found for one in report.findings]
         assert sum(problem.startswith("it ran without a lease") for problem in findings) == 40
         assert (
-            sum(problem.startswith("it was scheduled for no moment") for problem in findings) == 50
+            sum(problem.startswith("it was scheduled without a due time") for problem in findings)
+            == 50
         )
-        assert sum(problem.startswith("it was ready and") for problem in findings) == TASKS - 40
-        assert sum(problem.startswith("bytes was booked") for problem in findings) == len(found)
+        assert sum(problem.startswith("it was ready, but") for problem in findings) == TASKS - 40
+        assert sum(problem.startswith("bytes was stored") for problem in findings) == len(found)
         assert [one for report in audits(client, dry_run=True) for one in report.findings] == []
         assert client.queues.get("default").backlog == TASKS + 50

@@ -127,7 +127,7 @@ def test_a_released_lease_is_free_at_once(shard: ShardClient) -> None:
     second = request_leadership(shard, "b")
     assert second.is_leader
     assert events(shard)[1:] == [
-        ("leader-resigned", "a", f"leads no more; its epoch was {first.leader.epoch}"),
+        ("leader-resigned", "a", f"no longer leads; its epoch was {first.leader.epoch}"),
         ("leader-elected", "b", f"leads with epoch {second.leader.epoch} after a resigned"),
     ]
 

@@ -118,17 +118,17 @@ MISTAKES = {
     "": "there is nothing to run: write [groups.<name>] with its targets",
     "[supervisor]\nenabled = false": "there is nothing to run",
     "[groups.web]": '[groups.web] targets is missing: write targets = ["./workers"]',
-    WEB + "min = 2": "[groups.web] min stands alone: write max as well",
+    WEB + "min = 2": "[groups.web] min needs max: write max as well",
     WEB + "min = 0\nmax = 2": "[groups.web] min = 0 needs queues",
     WEB + "environment = { A = '${NOPE}' }": "[groups.web.environment] ${NOPE}: there is no such "
     "variable here; set NOPE",
     # what contradicts itself
-    WEB + "workers = 2\nmax = 3": "[groups.web] workers goes with neither min nor max",
-    WEB + "workers = 2\nmin = 1": "[groups.web] workers goes with neither min nor max",
+    WEB + "workers = 2\nmax = 3": "[groups.web] workers cannot be used with min or max",
+    WEB + "workers = 2\nmin = 1": "[groups.web] workers cannot be used with min or max",
     WEB + "min = 4\nmax = 3": "[groups.web] min = 4 is above max = 3",
     WEB + "autoscale = {}": "[groups.web] autoscale needs a range: write min and max",
-    WEB
-    + "heartbeat_interval = '2s'\nlease = '5s'": "[groups.web] lease is shorter than three beats: "
+    WEB + "heartbeat_interval = '2s'\nlease = '5s'": "[groups.web] lease is shorter than three "
+    "heartbeats: "
     "write 6s or more",
     WEB + "restart = { initial_delay = '9s', max_delay = '1s' }": "[groups.web.restart] "
     "max_delay is shorter",
@@ -174,7 +174,7 @@ MISTAKES = {
     "[groups.'a b']\ntargets = 'x'": "[groups.a b] group name 'a b' is not allowed",
     "[groups.'a:b']\ntargets = 'x'": "[groups.a:b] group name 'a:b' is not allowed: write",
     f"[groups.{'a' * 41}]\ntargets = 'x'": "is not allowed: write at most 40 characters, no ':'",
-    "[groups.supervisor]\ntargets = 'x'": "[groups.supervisor] is no group: write [supervisor]",
+    "[groups.supervisor]\ntargets = 'x'": "[groups.supervisor] is not a group: write [supervisor]",
     # variables
     "environment = { 'A-B' = 'x' }": "[environment] 'A-B' cannot name a variable",
     "environment = { COORDQ_URL = 'x' }": "[environment] COORDQ_URL cannot be set here: "

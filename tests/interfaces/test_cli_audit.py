@@ -9,7 +9,7 @@ import pytest
 from coordq.client.client import Client
 from tests.interfaces.conftest import Shell
 
-WRONG = "it was ready and stood in no line"
+WRONG = "it was ready, but in no ready list"
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def test_audit_repairs_problems(shell: Shell, client: Client, lost: str) -> None
     result = shell("audit", "--repair")
 
     assert result.exit_code == 0
-    assert result.stdout.splitlines()[1:] == [f"{lost}\t{WRONG}: it stands in line"]
+    assert result.stdout.splitlines()[1:] == [f"{lost}\t{WRONG}: requeued"]
     assert client.tasks.get(lost).position == 0
     again = shell("audit")
     assert (again.exit_code, again.stdout) == (0, "")
@@ -52,7 +52,7 @@ def test_audit_as_json(shell: Shell, lost: str) -> None:
 
     assert found == {
         "tasks": 1,
-        "findings": [{"shard": 0, "subject": lost, "problem": f"{WRONG}: it stands in line"}],
+        "findings": [{"shard": 0, "subject": lost, "problem": f"{WRONG}: requeued"}],
         "repaired": True,
         "unsettled": [],
     }

@@ -154,7 +154,7 @@ def test_set_from_a_file(shell: Shell, tmp_path: Path) -> None:
         ("set", 2, "Give the kind"),
         ("set mesh", 2, "No agent is online"),
         ("set ring a b", 2, "three members"),
-        ("set star a b --hub z", 2, "no members: z"),
+        ("set star a b --hub z", 2, "not members: z"),
         ("set mesh a b --hub a", 2, "has no option 'hub'"),
         ("set graph a --link ab", 2, "not of the form"),
         ("set graph --link a=a", 2, "to themselves"),

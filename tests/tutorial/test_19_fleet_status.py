@@ -36,7 +36,7 @@ def test_a_live_worker_cannot_be_forgotten(client: Client) -> None:
     """`forget` is for workers that will not come back: it requeues their tasks at once."""
     (name,) = [one.name for one in client.fleet.status().workers]
 
-    with pytest.raises(Refused, match="beats"):
+    with pytest.raises(Refused, match="sent a heartbeat"):
         client.fleet.forget(name)
 
 

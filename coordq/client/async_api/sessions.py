@@ -189,7 +189,7 @@ class AsyncSessionsAPI(AsyncAPIBase):
         participants: agents that take part from the start, as names, (name, role) or a mapping.
             Each must have a mailbox.
         agent: who opens it, takes part, and speaks through the returned object.
-        order: "free", or "round": participants speak in turn, in the order of their names.
+        order: "free", or "round-robin": participants speak in turn, in the order of joining.
         max_turns, max_bytes, max_participants: limits of the session.
         idle_timeout: it closes after this many seconds without a turn.
         deadline: it closes after this many seconds in any case. 0: never.

@@ -74,7 +74,7 @@ def recommend_agents(
     whole("limit", limit, 1, AGENTS_MAX)
     if isinstance(preferred, str) or not isinstance(preferred, Collection):
         raise InvalidOption(
-            f"preferred_capabilities={preferred!r} is no list of names.",
+            f"preferred_capabilities={preferred!r} is not a list of names.",
             option="preferred_capabilities",
         )
     capabilities = frozenset(check_name("capability", one) for one in preferred)
@@ -129,7 +129,7 @@ class CandidatePool:
 
     def _none_left(self, amount: int) -> AgentNotFound:
         if not amount:
-            return AgentNotFound("No agent that is here fits what is query for.")
+            return AgentNotFound("No online agent matches the query.")
         return AgentNotFound(f"None of {amount} agents may be picked: their breakers are open.")
 
 

@@ -76,7 +76,7 @@ def make_query(
             check_name(kind, name)
     if isinstance(capabilities, str) or not isinstance(capabilities, Collection):
         raise InvalidOption(
-            f"capabilities={capabilities!r} is no list of names.", option="capabilities"
+            f"capabilities={capabilities!r} is not a list of names.", option="capabilities"
         )
     if not isinstance(text, str):
         raise InvalidOption(f"text={text!r} is not text.", option="text")
@@ -195,7 +195,7 @@ def set_stand_in(name: str, stand_in: str | None, *, by: str) -> Operation[None]
     if verdict == "circle":
         raise Refused(
             f"Agent {stand_in!r} cannot stand in for {name!r}, which stands in for it, perhaps "
-            "through others: end that first.",
+            "through others: end that replacement first.",
             name=name,
         )
 
@@ -216,8 +216,8 @@ def _refusal(name: str, done: UpdateResult, expected_version: int | None) -> Exc
                 version=done.number,
             )
         case "hosted":
-            workers = "1 worker has" if done.number == 1 else f"{done.number} workers have"
-            return Refused(f"Agent {name!r}: {workers} it, and manage it.", name=name)
+            workers = "1 worker" if done.number == 1 else f"{done.number} workers"
+            return Refused(f"Agent {name!r} is hosted and managed by {workers}.", name=name)
         case "full":
             return Refused(
                 f"Agent {name!r} has no room: the registry holds 10,000 agents. Unregister some "

@@ -78,7 +78,7 @@ def _is_flow(task_id: str) -> Operation[None]:
     named = ", ".join(waiting[:NAMED_MAX]) or "none"
     raise TaskNotFound(
         f"{task_id} is flow {view.name!r}, not a task: say which of its tasks is meant by its key. "
-        f"For an approval there wait: {named}.",
+        f"Waiting for an approval: {named}.",
         id=task_id,
         waiting=waiting,
     )

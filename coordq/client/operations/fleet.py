@@ -62,14 +62,14 @@ def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:
         verdict: str = yield member_list.forget_worker(shard, worker, silence_ms)
         if verdict == "alive":
             raise Refused(
-                f"Worker {worker!r} beats: it was heard within {format_duration(silence_ms)}. "
+                f"Worker {worker!r} sent a heartbeat within {format_duration(silence_ms)}. "
                 f"To end it, use `coordq workers stop {worker}`.",
                 worker=worker,
             )
     given_back = yield from _release_claims(shards, worker)
-    claims = "1 claim goes" if given_back == 1 else f"{given_back} claims go"
+    claims = "1 claim" if given_back == 1 else f"{given_back} claims"
     yield add_leader_events(
-        0, None, [("worker-forgotten", worker, f"by {by}, who says it is gone; {claims} back")]
+        0, None, [("worker-forgotten", worker, f"by {by}, who declared it dead; {claims} released")]
     )
     return given_back
 

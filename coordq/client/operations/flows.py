@@ -46,7 +46,7 @@ def to_plan(flow: Flow | FlowPlan, shards: int) -> FlowPlan:
         return flow
     plan = getattr(flow, "plan", None)
     if plan is None:
-        raise InvalidFlow(f"{flow!r:.60} is no flow: build one with coordq.Flow.")
+        raise InvalidFlow(f"{flow!r:.60} is not a flow: build one with coordq.Flow.")
     made: FlowPlan = plan(next(_TURN) % shards)
     return made
 

@@ -134,7 +134,7 @@ def derive_id(channel: object, origin: object, key: object, shards: int) -> str:
     name = _check_channel(channel)
     for option, text in (("origin", origin), ("key", key)):
         if not isinstance(text, str) or not text:
-            raise InvalidOption(f"{option}={text!r:.60} is no text.", option=option)
+            raise InvalidOption(f"{option}={text!r:.60} is not text.", option=option)
     return child_id(str(origin), f"{name}\0{key}", shard_of_channel(name, shards))
 
 

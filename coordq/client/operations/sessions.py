@@ -65,8 +65,8 @@ def check_session(session_id: object) -> str:
     """Returns `session_id` if it has the form of an id. Raises SessionNotFound."""
     if not isinstance(session_id, str) or not is_id(session_id):
         raise SessionNotFound(
-            f"{session_id!r:.60} is no session: an id has 22 characters, as `coordq session list` "
-            "shows.",
+            f"{session_id!r:.60} is not a session: ids have 22 characters, as `coordq session list`"
+            " shows.",
             id=session_id,
         )
     return session_id
@@ -119,7 +119,7 @@ def open_session(
 def _speaker_name(speaker: SessionSpeaker) -> str:
     """Returns who speaks, joins or leaves. Raises InvalidOption without an agent."""
     if not speaker.name:
-        raise InvalidOption("Who speaks? Get the session with agent=<name>.", option="agent")
+        raise InvalidOption("No sender is set. Get the session with agent=<name>.", option="agent")
     return speaker.name
 
 
@@ -322,7 +322,7 @@ def decide_offer(speaker: SessionSpeaker, kind: str, offer: int, body: Any) -> O
 def _check_offer(speaker: SessionSpeaker, offer: int, turns: Sequence[Turn]) -> None:
     if not turns or turns[0].number != offer or turns[0].kind not in OFFERS:
         raise InvalidOption(
-            f"Turn {offer} of session {speaker.session_id} is no offer.", option="offer"
+            f"Turn {offer} of session {speaker.session_id} is not an offer.", option="offer"
         )
     if turns[0].speaker == speaker.name:
         raise InvalidOption("An agent cannot decide about its own offer.", option="offer")

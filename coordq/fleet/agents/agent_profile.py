@@ -149,7 +149,7 @@ def _optional_name(_agent: str, field: str, given: object) -> str:
 def _names(agent: str, field: str, given: Any) -> tuple[str, ...]:
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Collection):
         raise InvalidAgent(
-            f"agent {agent!r}: {field}={given!r:.80} is no list of names.", field=field
+            f"agent {agent!r}: {field}={given!r:.80} is not a list of names.", field=field
         )
     most = NAMES_MAX[field]
     if len(given) > most:

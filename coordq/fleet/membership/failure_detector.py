@@ -121,7 +121,7 @@ class FailureDetector:
             return NO_GAP
         gap = classify_gap(
             snapshot.now_ms,
-            snapshot.last_look_ms,
+            snapshot.last_read_ms,
             [
                 (snapshot.beats.get(worker.member.name, 0), worker.history.beat_ms)
                 for worker in reachable

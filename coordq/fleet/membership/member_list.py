@@ -17,7 +17,7 @@ from coordq.json_fields import JSONFields, parse_object
 from coordq.phi_accrual import DEFAULT_BEAT_MS
 
 LEASE_BEATS: Final = 5
-STATE_FIELD: Final = "*memory"
+STATE_FIELD: Final = "*detector_state"
 """The field of HASH members that holds the leader's other state."""
 
 
@@ -158,7 +158,7 @@ class FleetSnapshot:
     """The heartbeats of all workers at one moment. Times are by the clock of Redis."""
 
     now_ms: int
-    last_look_ms: int
+    last_read_ms: int
     """When a leader last read the heartbeats before; 0: never."""
     grace_ms: int
     """Above 0: workers noticed an outage of Redis, and no lease expires for this long."""
@@ -172,21 +172,21 @@ class FleetSnapshot:
 
 
 def read_heartbeats(
-    epoch: int, *, last_look_ms: int = 0, wanted: Sequence[str] = ()
+    epoch: int, *, last_read_ms: int = 0, wanted: Sequence[str] = ()
 ) -> Call[FleetSnapshot]:
     """Read all heartbeats. Raises StaleEpoch.
 
-    last_look_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none. wanted:
+    last_read_ms: `now_ms` of the last snapshot that this supervisor received, 0 for none. wanted:
     workers whose info is needed.
     """
-    return Call("fleet/read_heartbeats", 0, (epoch, last_look_ms, *wanted), _read_snapshot)
+    return Call("fleet/read_heartbeats", 0, (epoch, last_read_ms, *wanted), _read_snapshot)
 
 
 def _read_snapshot(reply: Any) -> FleetSnapshot:
     now_ms, seen_ms, grace_ms, known, beats, infos, expect, writable = reply
     return FleetSnapshot(
         now_ms=now_ms,
-        last_look_ms=seen_ms,
+        last_read_ms=seen_ms,
         grace_ms=grace_ms,
         member_count=known,
         beats=read_beats(beats),
@@ -243,18 +243,18 @@ class MemberList:
     members: dict[str, Member]
     names: tuple[str, ...]
     """All fields, also those that cannot be read."""
-    memory: bytes
+    detector_state: bytes
     """The leader's other state: JSON, or empty."""
 
 
 def read_members(flat: list[bytes]) -> MemberList:
     """Parse HASH members, from an HGETALL."""
     fields = {flat[at].decode(): flat[at + 1] for at in range(0, len(flat), 2)}
-    memory = fields.pop(STATE_FIELD, b"")
+    detector_state = fields.pop(STATE_FIELD, b"")
     texts = {name: text for name, text in fields.items() if name[:1] != "*"}
     read = (read_member(name, text) for name, text in texts.items())
     members = {member.name: member for member in read if member is not None}
-    return MemberList(members, tuple(texts), memory)
+    return MemberList(members, tuple(texts), detector_state)
 
 
 def forget_worker(shard: int, worker: str, silence_ms: int) -> Call[str]:

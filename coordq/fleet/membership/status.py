@@ -164,7 +164,7 @@ def build_status(
         quorum=quorum_status([one.member for one in workers], data.policy.expected_size),
         read_only=data.read_only,
         kept_writable=data.policy.writable,
-        partitions=tuple(read_detector_state(data.member_list.memory).partitions.values()),
+        partitions=tuple(read_detector_state(data.member_list.detector_state).partitions.values()),
         groups=groups,
         rates=reports_by_name.get("rates", {}),
     )

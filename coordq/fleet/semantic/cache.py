@@ -258,4 +258,4 @@ def _check(option: str, value: Any, low: int, high: int) -> None:
 
 def _check_number(option: str, value: Any) -> None:
     if not is_number(value):
-        raise InvalidOption(f"{option}={value!r} is no number.", option=option)
+        raise InvalidOption(f"{option}={value!r} is not a number.", option=option)

@@ -39,7 +39,7 @@ Routes: TypeAlias = Mapping[str, "Route | Iterable[str] | Mapping[str, Any]"]
 def checked(routes: Routes) -> dict[str, Route]:
     """Validate routes; returns them by name, sorted. Raises InvalidRoutes."""
     if not isinstance(routes, Mapping):
-        raise _invalid("", f"write texts by name, not a {type(routes).__name__}")
+        raise _invalid("", f"write texts by name, not {type(routes).__name__}")
     if len(routes) > ROUTES_MAX:
         raise _invalid("", f"{len(routes):,} routes are too many: write at most {ROUTES_MAX:,}")
     made = [checked_route(name, given) for name, given in routes.items()]
@@ -71,7 +71,7 @@ def check_text(text: Any) -> str:
     """`text` itself when it can be routed. Raises InvalidArguments, PayloadTooLarge."""
     if not isinstance(text, str):
         raise InvalidArguments(
-            f"A text to be routed is a str, not a {type(text).__name__}. Pass the readable text of "
+            f"A text to route must be str, not {type(text).__name__}. Pass the readable text of "
             "the message.",
             kind=type(text).__name__,
         )
@@ -97,7 +97,7 @@ def _texts(name: str, given: Any) -> tuple[str, ...]:
         raise _invalid(name, f"{len(texts)} texts are too many: write at most {PHRASES_MAX}")
     for text in texts:
         if not isinstance(text, str) or not text.strip():
-            raise _invalid(name, f"{_excerpt(text)} is no text: write words that describe it")
+            raise _invalid(name, f"{_excerpt(text)} is not text: write words that describe it")
         if len(text) > PHRASE_MAX:
             raise _invalid(
                 name, f"a text of {len(text):,} characters is too long: at most {PHRASE_MAX:,}"

@@ -61,7 +61,7 @@ class AccessView:
         non_member = receiver if sender in members else sender
         return AccessDecision(
             False,  # noqa: FBT003
-            f"{non_member} is no member of the topology (version {self.version}): add it, or set "
+            f"{non_member} is not in the topology (version {self.version}): add it, or set "
             "non_members=allow.",
             self.version,
         )

@@ -46,7 +46,7 @@ class Topology:
     degree_max: int = 0
     """The highest number of links per agent; 0: no limit."""
     non_members: str = "refuse"
-    """Agents that are no members: refuse (they may not send), or allow."""
+    """Agents that are not members: refuse (they may not send), or allow."""
     in_flight: str = "deliver"
     """Messages that a change forbids after they were sent: deliver or return."""
     adapt: AdaptiveRules | None = None
@@ -197,7 +197,7 @@ def _pairs(field: str, given: object) -> tuple[Pair, ...]:
 
 def _pair(field: str, given: object) -> Pair:
     if isinstance(given, str) or not isinstance(given, list | tuple) or len(given) != 2:  # noqa: PLR2004 - a pair
-        raise invalid_topology("form", f"{field}: {given!r} is no pair of names.")
+        raise invalid_topology("form", f"{field}: {given!r} is not a pair of names.")
     return check_name("agent", given[0]), check_name("agent", given[1])
 
 

@@ -102,7 +102,7 @@ def _names(topology: Topology) -> Iterator[Problem]:
     members = set(topology.members)
     unknown = [one for one in topology.named_agents() if one not in members]
     if unknown:
-        yield _problem("unknown-agent", "Agents that are no members: {}.", unknown)
+        yield _problem("unknown-agent", "Agents that are not members: {}.", unknown)
     if topology.kind == "star" and not topology.hub and topology.members:
         yield Problem("hub", "A star needs a hub: give the agent in the middle.", ())
 

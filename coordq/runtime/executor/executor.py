@@ -367,7 +367,9 @@ class Executor:
         assert wait is not None
         run.mark_ended()
         if error is None or isinstance(error, Exception) or error.__cause__ is not None:
-            _log.warning("%s: it caught the exception that suspends it, and went on in vain", run)
+            _log.warning(
+                "%s: it caught the exception that suspends it, so its result is ignored", run
+            )
         if run.handler.hooks.has_run_hooks and run.ctx is not None:
             await self._middleware.notify(run.handler.hooks, "on_suspend", run.ctx, wait=wait)
         return outcomes.suspended(run.claim, wait)

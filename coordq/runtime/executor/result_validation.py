@@ -65,4 +65,4 @@ def _verdict(answer: Any) -> tuple[bool, str]:
         return answer, ""
     if isinstance(answer, Mapping) and isinstance(answer.get("ok"), bool):
         return answer["ok"], str(answer.get("note", ""))[:1000]
-    return False, f"{answer!r:.100} is no verdict"
+    return False, f"{answer!r:.100} is not a verdict"

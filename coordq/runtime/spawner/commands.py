@@ -178,7 +178,7 @@ class CommandHandler:
         if group.wanted != size:
             raise Conflict(f"Group {group.name} was told to have {group.wanted} meanwhile.")
         if not group.settled:
-            raise CoordqError(f"Group {group.name} is not there yet; it goes on.")
+            raise CoordqError(f"Group {group.name} has not finished the change yet; it continues.")
 
     def _timeout_s(self, group: WorkerGroup) -> float:
         spec = group.spec
@@ -196,7 +196,7 @@ class CommandHandler:
         return "drained: " + ", ".join(group.name for group in groups)
 
     async def _down(self, say: Say) -> str:
-        self._end("asked to, through Redis")
+        self._end("requested through Redis")
         for group in self._groups.values():
             await say(f"{group.name}: {len(group.processes)} to end")
         groups = self._groups.values()
@@ -258,7 +258,7 @@ class CommandHandler:
         if new.phase is not ProcessPhase.SERVING or new not in group.processes:
             why = "ended before it served" if new not in group.processes else "does not serve"
             raise CoordqError(
-                f"The new of {group.name}.{number} {why}; the old one goes on, and so do "
+                f"The replacement of {group.name}.{number} {why}; the old one goes on, and so do "
                 f"the others. Its log says why."
             )
         group.promote(new)

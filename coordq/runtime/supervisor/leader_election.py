@@ -163,7 +163,7 @@ class LeaderElection:
         tasks.start(self._begin(term))
         try:
             await term.wait_until_over()
-            _log.warning("leads no more: %s", term.reason)
+            _log.warning("no longer leads: %s", term.reason)
         finally:
             self.term = None
             self._min_epoch = max(self._min_epoch, term.epoch)

@@ -84,13 +84,13 @@ class WorkerMonitor(LeaderService):
         seen_ms = 0 if self._detector is None else self._own_ms
         try:
             snapshot = await term.run(
-                read_heartbeats(term.epoch, last_look_ms=seen_ms, wanted=wanted)
+                read_heartbeats(term.epoch, last_read_ms=seen_ms, wanted=wanted)
             )
         except RedisUnreachable:
             self.counts["unanswered"] += 1
             return RETRY_S  # soon: the effects of an outage show best right after it
         await self._ask_server(term, detector, snapshot)
-        found = detector.update(snapshot, ours=0 < snapshot.last_look_ms <= self._own_ms)
+        found = detector.update(snapshot, ours=0 < snapshot.last_read_ms <= self._own_ms)
         if found.members_changed:
             await self._read_members(term, detector)
             return AGAIN_S
@@ -113,13 +113,13 @@ class WorkerMonitor(LeaderService):
         key = keys.member_list(keys.root(term.engine.namespace, 0))
         stored = read_members(await term.engine.execute(0, "HGETALL", key))
         detector.load_members(stored.members, stored.names)
-        return stored.memory.decode(errors="replace")
+        return stored.detector_state.decode(errors="replace")
 
     async def _ask_server(
         self, term: LeadershipTerm, detector: FailureDetector, snapshot: FleetSnapshot
     ) -> None:
         """Find out which Redis server answers, and whether it has replicas."""
-        after_gap = snapshot.now_ms - snapshot.last_look_ms > GAP_MS
+        after_gap = snapshot.now_ms - snapshot.last_read_ms > GAP_MS
         if not after_gap and clock.monotonic() - self._server_at < SERVER_S:
             return
         replicated = term.engine.address.kind == "sentinel"

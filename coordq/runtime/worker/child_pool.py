@@ -173,7 +173,7 @@ class ChildPool:
         if not clean and not child.load_error:
             tasks = f"{len(claims)} task{'' if len(claims) == 1 else 's'}"
             how = describe_exit(code)
-            _log.warning("child %d (pid %d) %s: %s go back", child.index, child.pid, how, tasks)
+            _log.warning("child %d (pid %d) %s: releasing %s", child.index, child.pid, how, tasks)
             self._background.start(self._release_late_grants(child))
             await self._release(child, claims, suspects)
         if child.load_error:
@@ -205,7 +205,7 @@ class ChildPool:
         deaths = self._deaths[child.index]
         self._deaths[child.index] += 1
         if deaths >= EARLY_DEATHS_MAX and not self.ever_served:
-            self.failure = f"no child ever served; child {child.index} died {deaths + 1} times"
+            self.failure = f"no child became ready; child {child.index} died {deaths + 1} times"
             self._on_change()
             return
         if deaths:

@@ -40,7 +40,7 @@ async def listen(
                 continue
             message = parse(reply[1])
             if message is None:
-                _log.warning("ignored a command that is no JSON object: %.80r", reply[1])
+                _log.warning("ignored a command that is not a JSON object: %.80r", reply[1])
             else:
                 handle(message)
     finally:

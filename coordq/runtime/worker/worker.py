@@ -207,9 +207,9 @@ class Worker:
             case "cancel":
                 self._cancel(str(message.get("member")), str(message.get("reason", "cancelled")))
             case "drain":
-                self._shutdown.advance(ShutdownStage.DRAINING, "asked to, through Redis")
+                self._shutdown.advance(ShutdownStage.DRAINING, "requested through Redis")
             case "stop":
-                self._shutdown.advance(ShutdownStage.STOPPING, "asked to, through Redis")
+                self._shutdown.advance(ShutdownStage.STOPPING, "requested through Redis")
             case "dump":
                 self._child_pool.dump()
             case "ping":

@@ -275,7 +275,7 @@ class DurableContext:
         """Run something on the backend; returns a coroutine in an async handler."""
         backend = self._backend
         if backend is None:
-            reason = self._unavailable or "this run is not a worker's"
+            reason = self._unavailable or "the task is not running in a worker"
             raise NoDurableContext(f"ctx.{method} is not available here: {reason}.", what=method)
         self._waits_of_run().check()
         if self._cancelled or self._over:

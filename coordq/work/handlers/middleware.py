@@ -66,7 +66,7 @@ class Middleware:
     def before_enqueue(self, task: OutgoingTask) -> None:
         """Runs in the producer, before a typed task is sent."""
 
-    def after_enqueue(self, order: OutgoingTask, handle: Any) -> None:
+    def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
         """Runs in the producer, after a typed task was sent."""
 
     def before_worker_boot(self) -> Any:

@@ -85,7 +85,7 @@ def test_a_balancer_skips_agents_with_open_breakers(client: Client, url: str) ->
         with pytest.raises(AgentNotFound, match="breakers are open"):
             nobody.__enter__()
     with (
-        pytest.raises(AgentNotFound, match="fits"),
+        pytest.raises(AgentNotFound, match="matches the query"),
         client.routing.load_balancer(role="x").next_agent(),
     ):
         pass

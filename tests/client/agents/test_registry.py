@@ -191,7 +191,7 @@ def test_invalid_overrides_and_stand_ins_are_refused(client: Client) -> None:
             client.agents.update("ann", **given)
     with pytest.raises(Refused, match="itself"):
         client.agents.set_stand_in("ann", "ann")
-    with pytest.raises(Refused, match="end that first"):
+    with pytest.raises(Refused, match="end that replacement first"):
         client.agents.set_stand_in("bob", "ann")
 
     assert client.agents.get("ann").version == 1

@@ -270,7 +270,7 @@ async def test_the_async_client_routes_messages(fleet: Client, url: str) -> None
 
 
 CASES: list[tuple[str, str, tuple[Any, ...], dict[str, Any]]] = [
-    ("invalid-arguments", "not a int", (17, 1), {}),
+    ("invalid-arguments", "not int", (17, 1), {}),
     ("invalid-arguments", "is empty", (" ", 1), {}),
     ("payload-too-large", "too long", ("x" * 20_000, 1), {}),
     ("invalid-message", "JSON", (CHARGE, {1, 2}), {}),

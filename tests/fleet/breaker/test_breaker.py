@@ -51,8 +51,8 @@ def test_five_failures_open_it_and_three_probes_close_it(shard: ShardClient) -> 
     assert read_breaker(shard).state == "closed"
     assert events(shard) == [
         ("breaker-opened", "api", "5 of 5 calls failed in 60 s"),
-        ("breaker-half-open", "api", "calls are tried"),
-        ("breaker-closed", "api", "3 calls that were tried went well"),
+        ("breaker-half-open", "api", "trial calls allowed"),
+        ("breaker-closed", "api", "3 trial calls succeeded"),
     ]
 
 

@@ -50,7 +50,7 @@ def read_heartbeats(shard: ShardClient) -> tuple[Call[Any], Check]:
     def check(sight: Any) -> None:
         assert sight.beats == {"w1": last_seen_ms}
 
-    return member_list.read_heartbeats(7, last_look_ms=5), check
+    return member_list.read_heartbeats(7, last_read_ms=5), check
 
 
 @case

@@ -81,7 +81,7 @@ def test_spawners_get_commands_when_redis_is_full(full: ShardClient) -> None:
 def test_workers_are_watched_when_redis_is_full(full: ShardClient) -> None:
     """Dead workers are deleted, and operators can change settings."""
     full.heartbeat(worker="w1", lease_ms=1000)
-    sight = full.run(read_heartbeats(7, last_look_ms=5))
+    sight = full.run(read_heartbeats(7, last_read_ms=5))
     member = new_member("w1", WorkerInfo(), now_ms=sight.now_ms, last_beat_ms=sight.now_ms)
     assert full.run(update_members(7, [MemberChange("add", member)], detector_state="{}")) == {
         "w1": "ok"
@@ -92,7 +92,7 @@ def test_workers_are_watched_when_redis_is_full(full: ShardClient) -> None:
     assert full.run(end_read_only(0))
 
     seen = full.run(read_heartbeats(7))
-    assert (seen.last_look_ms, seen.member_count, seen.beats, seen.policy.expected_size) == (
+    assert (seen.last_read_ms, seen.member_count, seen.beats, seen.policy.expected_size) == (
         5,
         1,
         {},

@@ -127,7 +127,7 @@ class SimulatedFleet:
         """One round of the leader."""
         sight = FleetSnapshot(
             now_ms=self.now_ms,
-            last_look_ms=self.seen_ms,
+            last_read_ms=self.seen_ms,
             grace_ms=max(0, self.grace_until_ms - self.now_ms),
             member_count=len(self.members),
             beats=dict(self.beats),

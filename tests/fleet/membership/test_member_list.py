@@ -60,23 +60,23 @@ def test_all_heartbeats_are_read_and_requested_infos(shard: ShardClient) -> None
 def test_a_look_counts_once_its_reply_has_arrived(shard: ShardClient) -> None:
     """A call that waited in the buffer of a paused Redis must not hide the pause."""
     first = shard.run(read_heartbeats(1))
-    unheard = shard.run(read_heartbeats(1, last_look_ms=first.now_ms))
+    unheard = shard.run(read_heartbeats(1, last_read_ms=first.now_ms))
     assert unheard.now_ms >= first.now_ms
 
     another = shard.run(read_heartbeats(2))
 
-    assert first.last_look_ms == 0
-    assert another.last_look_ms == first.now_ms, (
+    assert first.last_read_ms == 0
+    assert another.last_read_ms == first.now_ms, (
         "not that of the look whose answer nobody confirmed"
     )
 
 
 def test_an_older_look_does_not_replace_a_newer_one(shard: ShardClient) -> None:
     """Its call may arrive late."""
-    shard.run(read_heartbeats(1, last_look_ms=5000))
-    shard.run(read_heartbeats(1, last_look_ms=4000))
+    shard.run(read_heartbeats(1, last_read_ms=5000))
+    shard.run(read_heartbeats(1, last_read_ms=4000))
 
-    assert shard.run(read_heartbeats(1)).last_look_ms == 5000
+    assert shard.run(read_heartbeats(1)).last_read_ms == 5000
 
 
 def test_dead_workers_are_deleted_from_redis(shard: ShardClient) -> None:
@@ -150,7 +150,7 @@ def test_the_next_leader_finds_members_and_state(shard: ShardClient) -> None:
     stored = read_members(shard.execute("HGETALL", shard.key("members")))
 
     assert stored.members == {"w1": member}
-    assert stored.memory == b'{"stopped":true}'
+    assert stored.detector_state == b'{"stopped":true}'
 
 
 def test_unreadable_fields_are_ignored(shard: ShardClient) -> None:

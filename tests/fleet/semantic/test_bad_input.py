@@ -30,9 +30,9 @@ def declared(routes: Any, **given: Any) -> Callable[[], object]:
 
 CASES: list[tuple[str, str, Callable[[], object]]] = [
     # texts
-    ("invalid-arguments", "not a int", routed(17)),
-    ("invalid-arguments", "not a NoneType", routed(None)),
-    ("invalid-arguments", "not a bytes", routed(b"text")),
+    ("invalid-arguments", "not int", routed(17)),
+    ("invalid-arguments", "not NoneType", routed(None)),
+    ("invalid-arguments", "not bytes", routed(b"text")),
     ("invalid-arguments", "is empty", routed("")),
     ("invalid-arguments", "is empty", routed(" \n\t")),
     ("payload-too-large", "16,385 characters", routed("x" * 16_385)),
@@ -44,7 +44,7 @@ CASES: list[tuple[str, str, Callable[[], object]]] = [
     ("invalid-option", "from 0 to 65536", lambda: RouteCacheOptions(size=-1)),
     ("invalid-option", "from 0 to 65536", lambda: RouteCacheOptions(size=10**9)),
     ("invalid-option", "above 0", lambda: RouteCacheOptions(similarity=0)),
-    ("invalid-option", "is no number", lambda: RouteCacheOptions(similarity="0.85")),  # type: ignore[arg-type]
+    ("invalid-option", "is not a number", lambda: RouteCacheOptions(similarity="0.85")),  # type: ignore[arg-type]
     ("invalid-option", "from 0 to 1", lambda: RouteCacheOptions(margin=-0.1)),
     ("invalid-option", "whole number", lambda: RouteCacheOptions(check_every=1.5)),  # type: ignore[arg-type]
     ("invalid-option", "no guard 'number'", lambda: RouteCacheOptions(guards=["number"])),
@@ -55,8 +55,8 @@ CASES: list[tuple[str, str, Callable[[], object]]] = [
     ("invalid-routes", "a list of texts", declared({"a": "text"})),
     ("invalid-routes", "a list of texts", declared({"a": None})),
     ("invalid-routes", "at least one text", declared({"a": []})),
-    ("invalid-routes", "is no text", declared({"a": ["b", 3]})),
-    ("invalid-routes", "is no text", declared({"a": [" "]})),
+    ("invalid-routes", "is not text", declared({"a": ["b", 3]})),
+    ("invalid-routes", "is not text", declared({"a": [" "]})),
     ("invalid-routes", "1,001 characters", declared({"a": ["x" * 1001]})),
     ("invalid-routes", "201 texts", declared({"a": [f"text {n}" for n in range(201)]})),
     ("invalid-routes", "10,001 routes", declared({f"r{n}": ["x"] for n in range(10_001)})),
@@ -87,7 +87,7 @@ FILES: list[tuple[str, str, str]] = [
     ("a.yaml", "route: {a: [b]}", "did you mean 'routes'?"),
     ("a.yaml", "routes: {a: [b]}\nfrom: me", "known here"),
     ("a.yaml", "routes: {a: b}", "a list of texts"),
-    ("a.yaml", "routes: {a: [1]}", "is no text"),
+    ("a.yaml", "routes: {a: [1]}", "is not text"),
     ("a.yaml", "routes: {a: [b]}\nthreshold: high", "from -1 to 1"),
     ("a.yaml", "routes: {a: [b]}\nfallback: '@'", "not allowed"),
     ("a.yaml", "routes: {a: [b]}\nembedder: bert", "lexical or wordllama"),

@@ -120,7 +120,7 @@ def test_invalid_verdict_rejects_the_result(client: Client, pair: Path) -> None:
     """Only a clear yes accepts a result."""
     handle = client.tasks.enqueue("write_nonsense", {"path": str(pair)})
 
-    with pytest.raises(TaskFailed, match="'maybe' is no verdict"):
+    with pytest.raises(TaskFailed, match="'maybe' is not a verdict"):
         handle.result(timeout=60)
 
 

@@ -35,7 +35,7 @@ def test_leader_repairs_and_reports_it(shard: ShardClient, new_supervisor: NewSu
     (event,) = [one for one in shard.events() if one.kind == "repaired"]
     assert (event.subject, event.detail) == (
         task_id,
-        "it was scheduled for no moment: due now",
+        "it was scheduled without a due time: due now",
     )
     assert event.fence == supervisor.epochs()[-1]
     supervisor.wait_for(f"repaired {task_id}: {event.detail}")

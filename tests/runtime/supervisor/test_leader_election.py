@@ -33,7 +33,7 @@ def test_leader_steps_down_when_its_lease_cannot_be_renewed(
     first = supervisor.wait_until_it_leads()
 
     proxy.refuse()
-    supervisor.wait_for("leads no more: Redis has not confirmed it for 1s")
+    supervisor.wait_for("no longer leads: Redis has not confirmed it for 1s")
     proxy.accept()
 
     assert supervisor.wait_until_it_leads(times=2) > first
@@ -66,7 +66,7 @@ def test_supervisors_survive_the_loss_of_all_data(
     ):
         old = first.wait_until_it_leads()
         server.kill9()
-        first.wait_for("leads no more")
+        first.wait_for("no longer leads")
         server.start()
         later = wait_until(lambda: [*first.epochs()[1:], *second.epochs()])
 
@@ -81,7 +81,7 @@ def test_leader_steps_down_when_redis_hangs(
     with SupervisorProcess(tmp_path, server.url, namespace, lease_s=1) as supervisor:
         first = supervisor.wait_until_it_leads()
         server.pause()
-        supervisor.wait_for("leads no more")
+        supervisor.wait_for("no longer leads")
         server.resume()
 
         assert supervisor.wait_until_it_leads(times=2) > first

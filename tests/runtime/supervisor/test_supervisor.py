@@ -140,7 +140,7 @@ def test_leader_is_elected_again_with_an_epoch_above_that_of_every_shard(
     shard.execute("SET", shard.key("epoch"), ahead)
 
     assert supervisor.wait_until_it_leads(times=2) > ahead
-    assert "leads no more" in supervisor.log()
+    assert "no longer leads" in supervisor.log()
 
 
 def test_settings_of_the_leader_apply(shard: ShardClient, new_supervisor: NewSupervisor) -> None:

@@ -186,7 +186,7 @@ def test_outage_of_redis_is_reported_without_suspecting_workers(
         wait_for_event(client, "worker-joined", times=2)
 
         server.pause()
-        supervisor.wait_for("leads no more")
+        supervisor.wait_for("no longer leads")
         for worker in workers:  # they must be silent for a whole lease, or nothing is reported
             wait_until(lambda worker=worker: not healthy(worker))  # type: ignore[misc]
         server.resume()
@@ -219,7 +219,7 @@ def test_supervisor_that_was_cut_off_suspects_no_worker(
     wait_for_event(client, "worker-joined")
 
     proxy.refuse()
-    supervisor.wait_for("leads no more")
+    supervisor.wait_for("no longer leads")
     before = status_of(client, "w").silence_ms
     wait_until(
         lambda: client.fleet.status().now_ms - client.fleet.status().workers[0].silence_ms > before,

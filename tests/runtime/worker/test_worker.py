@@ -288,7 +288,7 @@ def test_children_that_crash_before_they_serve_end_the_worker(
     worker = WorkerProcess(tmp_path, redis_url, namespace).start(ready=False)
 
     assert worker.wait() == 1
-    assert "no child ever served" in worker.log()
+    assert "no child became ready" in worker.log()
 
 
 def test_invalid_settings_are_refused_before_the_start() -> None:

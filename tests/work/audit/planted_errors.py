@@ -84,14 +84,14 @@ def missing_lease(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
 def lease_without_a_claim(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """Its task is ready."""
     shard.execute("ZADD", shard.key("lease"), shard.now_ms() + 60_000, f"{ids['ready']}|7")
-    return ids["ready"], "a lease of a claim that there is not"
+    return ids["ready"], "a lease without a claim"
 
 
 @planted_error
 def lease_of_an_older_claim(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """Its holder could commit an outcome."""
     shard.execute("ZADD", shard.key("lease"), shard.now_ms() + 60_000, f"{ids['running']}|7")
-    return ids["running"], "a lease of a claim that there is not"
+    return ids["running"], "a lease without a claim"
 
 
 @planted_error
@@ -99,21 +99,21 @@ def missing_ready_list(shard: ShardClient, ids: dict[str, str]) -> tuple[str, st
     """No claim would find the task."""
     shard.execute("DEL", shard.key("ready:default:2job"))
     shard.execute("ZREM", shard.key("ready-index:default"), "2job")
-    return ids["ready"], "it was ready and stood in no line"
+    return ids["ready"], "it was ready, but in no ready list"
 
 
 @planted_error
 def ready_list_missing_in_the_index(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """Claims read only the index."""
     shard.execute("ZREM", shard.key("ready-index:default"), "2job")
-    return "default", "nobody knew of its line 2job"
+    return "default", "the index lacked its ready list 2job"
 
 
 @planted_error
 def ready_list_of_deleted_tasks(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """The index does not know it either."""
     shard.execute("RPUSH", shard.key("ready:default:3job"), UNKNOWN_ID)
-    return "default:3job", "a line of tasks that are gone"
+    return "default:3job", "a ready list of missing tasks"
 
 
 @planted_error
@@ -122,7 +122,7 @@ def tenant_without_turns(shard: ShardClient, _: dict[str, str]) -> tuple[str, st
     shard.enqueue(tenant="acme")
     shard.enqueue(tenant="globex")
     shard.execute("ZREM", shard.key("fair:default:2job~"), "acme")
-    return "default", "nobody knew of its line 2job~acme"
+    return "default", "the index lacked its ready list 2job~acme"
 
 
 @planted_error
@@ -130,7 +130,7 @@ def tenants_missing_in_the_ready_index(shard: ShardClient, _: dict[str, str]) ->
     """They take turns in a ready list that claims do not find."""
     shard.enqueue(tenant="acme")
     shard.execute("ZREM", shard.key("ready-index:default"), "2job~")
-    return "default", "nobody knew of its line 2job~acme"
+    return "default", "the index lacked its ready list 2job~acme"
 
 
 @planted_error
@@ -139,21 +139,21 @@ def ready_list_of_deleted_tasks_of_a_tenant(
 ) -> tuple[str, str]:
     """The index does not know it either."""
     shard.execute("RPUSH", shard.key("ready:default:2job~acme"), UNKNOWN_ID)
-    return "default:2job~acme", "a line of tasks that are gone"
+    return "default:2job~acme", "a ready list of missing tasks"
 
 
 @planted_error
 def missing_due_time(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """The task would wait for ever."""
     shard.execute("ZREM", shard.key("due"), ids["scheduled"])
-    return ids["scheduled"], "it was scheduled for no moment"
+    return ids["scheduled"], "it was scheduled without a due time"
 
 
 @planted_error
 def due_time_of_a_ready_task(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """The task is not scheduled."""
     shard.execute("ZADD", shard.key("due"), shard.now_ms() + 60_000, ids["ready"])
-    return ids["ready"], "a moment of a task that is not scheduled"
+    return ids["ready"], "a due time of a task that is not scheduled"
 
 
 @planted_error
@@ -188,7 +188,7 @@ def listed_dead_letter_without_a_record(shard: ShardClient, _: dict[str, str]) -
 def listed_dead_letter_that_is_ready(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """`dead-letter list` would show it, and `dead-letter purge` would not delete it."""
     shard.execute("ZADD", shard.key("dead"), 1, ids["ready"])
-    return ids["ready"], "listed as a dead letter that it is not"
+    return ids["ready"], "wrongly listed as a dead letter"
 
 
 @planted_error
@@ -209,14 +209,14 @@ def unique_key_of_an_ended_task(shard: ShardClient, ids: dict[str, str]) -> tupl
 def arguments_without_a_task(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """They would take memory for ever."""
     shard.execute("SET", shard.key(f"p:{UNKNOWN_ID}"), "{}")
-    return UNKNOWN_ID, "arguments of a task that there is not"
+    return UNKNOWN_ID, "arguments of a missing task"
 
 
 @planted_error
 def cancel_of_a_ready_task(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """It would cancel a later run."""
     shard.execute("SADD", shard.key("cancels"), ids["ready"])
-    return ids["ready"], "a worker should cancel it, but it does not run"
+    return ids["ready"], "a cancel request for a task that is not running"
 
 
 @planted_error
@@ -224,7 +224,7 @@ def missing_cancel(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """Its worker would not be reminded."""
     shard.cancel(ids["running"])
     shard.execute("DEL", shard.key("cancels"))
-    return ids["running"], "it shall be cancelled, but its worker was not told"
+    return ids["running"], "its cancel request was missing"
 
 
 @planted_error
@@ -232,7 +232,7 @@ def waiting_task_without_a_parent(shard: ShardClient, _: dict[str, str]) -> tupl
     """Nothing will ever start it."""
     task_id = new_id()
     shard.execute("SET", shard.key(f"t:{task_id}"), "w1\ndefault job\n{}")
-    return task_id, "it waited for a task that there is not"
+    return task_id, "it waited for a missing task"
 
 
 @planted_error
@@ -240,14 +240,14 @@ def suspended_task_without_a_wait(shard: ShardClient, _: dict[str, str]) -> tupl
     """Nothing will ever wake it."""
     task_id = new_id()
     shard.execute("SET", shard.key(f"t:{task_id}"), "p3 5 1 0 7 w1/0 - -\ndefault job\n{}")
-    return task_id, "nobody knew what it waited for"
+    return task_id, "it was suspended without a wait record"
 
 
 @planted_error
 def missing_route(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """A worker that starts now could not find the requirement."""
     shard.execute("DEL", shard.key("routes"))
-    return ids["picky"], "no worker could learn what it requires"
+    return ids["picky"], "its requirements were not indexed"
 
 
 @planted_error
@@ -272,21 +272,21 @@ def unlisted_queue(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
 def wrong_ready_counter(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """A limited queue would be full too early."""
     shard.execute("HINCRBY", shard.key("queue:default"), "ready", 5)
-    return "default", "ready was booked as 7, and is 2"
+    return "default", "ready was stored as 7, but is 2"
 
 
 @planted_error
 def wrong_running_counter(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """It is negative."""
     shard.execute("HINCRBY", shard.key("queue:default"), "running", -3)
-    return "default", "running was booked as -2, and is 1"
+    return "default", "running was stored as -2, but is 1"
 
 
 @planted_error
 def wrong_scheduled_counter(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """It is missing."""
     shard.execute("HDEL", shard.key("queue:default"), "scheduled")
-    return "default", "scheduled was booked as 0, and is 3"
+    return "default", "scheduled was stored as 0, but is 3"
 
 
 @planted_error
@@ -294,4 +294,4 @@ def wrong_bytes_counter(shard: ShardClient, _: dict[str, str]) -> tuple[str, str
     """It is too high."""
     right = shard.queue().bytes
     shard.execute("HINCRBY", shard.key("queue:default"), "bytes", 9)
-    return "default", f"bytes was booked as {right + 9}, and is {right}"
+    return "default", f"bytes was stored as {right + 9}, but is {right}"

@@ -37,7 +37,7 @@ def missing_slot(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     running, _parked = held_up(shard)
     shard.execute("DEL", shard.key("slots:x"))
     shard.execute("ZADD", shard.key("due"), shard.now_ms() + 60_000, "lx")
-    return running, "limit x did not know that it holds a slot"
+    return running, "limit x did not count its slot"
 
 
 @planted_error
@@ -45,7 +45,7 @@ def missing_limit_with_waiting_tasks(shard: ShardClient, _: dict[str, str]) -> t
     """Lists and purges would not find the tasks."""
     held_up(shard)
     shard.execute("DEL", shard.key("limits-with-waiting"))
-    return "x", "nobody knew that tasks wait for this limit"
+    return "x", "a limit with waiting tasks was not indexed"
 
 
 @planted_error
@@ -53,7 +53,7 @@ def deleted_limit_with_waiting_tasks(shard: ShardClient, _: dict[str, str]) -> t
     """Nothing would release them."""
     held_up(shard)
     shard.execute("HDEL", shard.key("limits"), "x")
-    return "x", "nothing would have brought back who waits for this limit"
+    return "x", "tasks waiting for this limit had no wake-up time"
 
 
 @planted_error
@@ -61,7 +61,7 @@ def ended_task_that_waits_for_a_limit(shard: ShardClient, ids: dict[str, str]) -
     """It would take the place of another one."""
     held_up(shard)
     shard.execute("ZADD", shard.key("limit-waiting:x"), 1, ids["failed"])
-    return ids["failed"], "limit x held it up, but it is not ready"
+    return ids["failed"], "limit x listed it, but it is not ready"
 
 
 @planted_error
@@ -69,7 +69,7 @@ def missing_entry_of_a_waiting_task(shard: ShardClient, _: dict[str, str]) -> tu
     """It returns to its ready list, and waits again when a claim finds it."""
     _running, parked = held_up(shard)
     shard.execute("DEL", shard.key("limit-waiting:x"), shard.key("limits-with-waiting"))
-    return parked, "it was ready and stood in no line"
+    return parked, "it was ready, but in no ready list"
 
 
 @planted_error
@@ -81,4 +81,4 @@ def crashed_task_without_an_end_of_its_slots(
     gone = shard.enqueue("gone", limits=["x"])
     shard.release(shard.claim_only(served=["gone"]), reason="crash")
     shard.execute("ZREM", shard.key("due"), f"h{gone}")
-    return gone, "it would have held slots of limits until somebody started it"
+    return gone, "its reserved limit slots had no expiry"

@@ -12,7 +12,7 @@ from tests.work.wait_helpers import suspended_task, wait
 def missing_wait(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """An approval would not find it; the handler waits again."""
     shard.execute("HDEL", shard.key(f"checkpoint:{ids['for a yes']}"), "wait")
-    return ids["for a yes"], "nobody knew what it waited for"
+    return ids["for a yes"], "it was suspended without a wait record"
 
 
 @planted_error
@@ -50,7 +50,7 @@ def sleep_without_an_end(shard: ShardClient, ids: dict[str, str]) -> tuple[str, 
     """Nothing says when it ends."""
     shard.execute("ZREM", shard.key("due"), f"z{ids['for a moment']}")
     shard.execute("HDEL", shard.key(f"checkpoint:{ids['for a moment']}"), "until")
-    return ids["for a moment"], "it waited for no moment"
+    return ids["for a moment"], "it slept without a wake-up time"
 
 
 @planted_error
@@ -81,7 +81,7 @@ def missing_edge_to_a_suspended_task(shard: ShardClient, ids: dict[str, str]) ->
 def suspended_task_with_a_wrong_counter(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """It would wait for ever."""
     shard.execute("HINCRBY", shard.key(f"checkpoint:{ids['for tasks']}"), "open", 2)
-    return ids["for tasks"], "it waited for 3 tasks of which 1 go on"
+    return ids["for tasks"], "it waited for 3 tasks instead of 1"
 
 
 @planted_error
@@ -108,7 +108,7 @@ def missing_flow(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
 def missing_counter_of_parents(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """Nobody knows how many of them have ended."""
     shard.execute("DEL", shard.key(f"pending-parents:{ids['last']}"))
-    return ids["last"], "what it waited for was forgotten"
+    return ids["last"], "its dependency counters were missing"
 
 
 @planted_error
@@ -116,21 +116,21 @@ def parents_without_edges(shard: ShardClient, ids: dict[str, str]) -> tuple[str,
     """They ended without notifying the task."""
     for parent in ("first", "other"):
         edit_record(shard, ids[parent], f"e={ids['last']}".encode(), f"e={UNKNOWN_ID}".encode())
-    return ids["last"], "nobody was before it whose end it could wait for"
+    return ids["last"], "it was waiting, but had no unfinished parent"
 
 
 @planted_error
 def half_notified_children(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """Nothing continues with the remaining edges."""
     shard.execute("HSET", shard.key("edge-progress"), ids["failed"], "0 -")
-    return ids["failed"], "its end was told to some of those that waited for it, and not to all"
+    return ids["failed"], "only some of its dependents were notified of its end"
 
 
 @planted_error
 def wrong_counter_of_a_flow(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """The flow would never end."""
     shard.execute("HINCRBY", shard.key(f"flow:{ids['flow']}"), "left", 2)
-    return ids["flow"], "left was booked as 5, and is 3"
+    return ids["flow"], "left was stored as 5, but is 3"
 
 
 @planted_error
@@ -139,7 +139,7 @@ def flow_that_did_not_notice_its_end(shard: ShardClient, _: dict[str, str]) -> t
     made = FlowClient(shard).start(step("only"))
     shard.execute("HINCRBY", shard.key(f"flow:{made.id}"), "left", 1)
     shard.finish_one(shard.claim_by_id(made.steps[0].id))
-    return made.id, "left was booked as 1, and is 0"
+    return made.id, "left was stored as 1, but is 0"
 
 
 @planted_error
@@ -153,7 +153,7 @@ def unlisted_flow(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
 def unlisted_open_flow(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
     """Nobody would notice that it is stuck."""
     shard.execute("ZREM", shard.key("flows:open"), ids["flow"])
-    return ids["flow"], "a flow that goes on was not among those"
+    return ids["flow"], "an unfinished flow was not listed as open"
 
 
 @planted_error
@@ -162,25 +162,25 @@ def ended_flow_without_an_expiry(shard: ShardClient, _: dict[str, str]) -> tuple
     made = FlowClient(shard).start(step("only"))
     shard.finish_one(shard.claim_by_id(made.steps[0].id))
     shard.execute("ZREM", shard.key("flows:ended"), made.id)
-    return made.id, "a flow that has ended would have stayed for ever"
+    return made.id, "a finished flow had no expiry"
 
 
 @planted_error
 def checkpoint_without_a_task(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """It would take memory for ever."""
     shard.execute("HSET", shard.key(f"checkpoint:{UNKNOWN_ID}"), "state", "1")
-    return UNKNOWN_ID, "what was kept by a task that there is not"
+    return UNKNOWN_ID, "checkpoints of a missing task"
 
 
 @planted_error
 def counter_of_parents_without_a_task(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """It would take memory for ever."""
     shard.execute("HSET", shard.key(f"pending-parents:{UNKNOWN_ID}"), "of", "1")
-    return UNKNOWN_ID, "what a task needed that there is not"
+    return UNKNOWN_ID, "dependency counters of a missing task"
 
 
 @planted_error
 def edges_without_a_task(shard: ShardClient, _: dict[str, str]) -> tuple[str, str]:
     """They would take memory for ever."""
     shard.execute("RPUSH", shard.key(f"children:{UNKNOWN_ID}"), f"{UNKNOWN_ID}sf")
-    return UNKNOWN_ID, "edges from a task that there is not"
+    return UNKNOWN_ID, "edges from a missing task"

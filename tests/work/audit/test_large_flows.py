@@ -39,7 +39,7 @@ def test_a_wrong_counter_of_a_large_flow_is_corrected(
     found = run_audit(shard)
 
     total = len(made.steps)
-    assert found_errors(found) == [(made.id, f"left was booked as {total + 3}, and is {total}")]
+    assert found_errors(found) == [(made.id, f"left was stored as {total + 3}, but is {total}")]
     assert flows.fields(made)["left"] == str(total)
     assert run_audit(shard).findings == []
 

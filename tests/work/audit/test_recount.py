@@ -78,7 +78,7 @@ def test_a_large_queue_that_changes_is_left_for_later(shard: ShardClient) -> Non
 
     assert report.unsettled == ["default"]
     assert shard.queue().ready == shard.execute("LLEN", shard.key("ready:default:2job")) + 3
-    assert found_errors(run_audit(shard))[0][1].startswith("ready was booked as")
+    assert found_errors(run_audit(shard))[0][1].startswith("ready was stored as")
 
 
 def test_running_tasks_of_a_changing_queue_are_counted(shard: ShardClient) -> None:
@@ -103,7 +103,7 @@ def test_a_small_queue_is_counted_in_one_step(shard: ShardClient) -> None:
         found_errors(report) for report in run(shard.engine, dry_run=False) if shard.claim_only()
     ][-1]
 
-    assert found == [("tiny", "ready was booked as 4, and is 1")]
+    assert found == [("tiny", "ready was stored as 4, but is 1")]
 
 
 def test_several_pages_of_dead_letters_and_limits_are_read(shard: ShardClient) -> None:

@@ -117,7 +117,9 @@ def test_a_former_leader_repairs_nothing(shard: ShardClient) -> None:
         shard.run(repair_inconsistency(0, [("task", ids["scheduled"])], epoch=8))
 
     assert shard.execute("ZSCORE", shard.key("due"), ids["scheduled"]) is None
-    assert found_errors(run_audit(shard)) == [(ids["scheduled"], "it was scheduled for no moment")]
+    assert found_errors(run_audit(shard)) == [
+        (ids["scheduled"], "it was scheduled without a due time")
+    ]
 
 
 def test_events_of_repairs_have_the_epoch(shard: ShardClient) -> None:
@@ -143,6 +145,6 @@ def test_queue_names_may_contain_colons(shard: ShardClient) -> None:
     found = run_audit(shard)
 
     assert sorted(found_errors(found)) == [
-        ("mail", "nobody knew of its line 2job:2x"),
-        ("mail:2eu", "nobody knew of its line 2job:2x"),
+        ("mail", "the index lacked its ready list 2job:2x"),
+        ("mail:2eu", "the index lacked its ready list 2job:2x"),
     ]

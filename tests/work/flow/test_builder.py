@@ -183,7 +183,7 @@ def test_middleware_is_called_for_tasks_of_a_flow() -> None:
     """For example to add a trace context."""
 
     class Tracing(Middleware):
-        def before_enqueue(self, order: OutgoingTask) -> None:
+        def before_enqueue(self, task: OutgoingTask) -> None:
             order.set_header("trace", order.name)
 
     traced = Agent("traced", middleware=[Tracing()])

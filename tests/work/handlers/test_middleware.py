@@ -28,10 +28,10 @@ class Recorder(Middleware):
     def note(self, hook: str) -> None:
         self.log.append(f"{self.name} {hook}")
 
-    def before_enqueue(self, order: OutgoingTask) -> None:
+    def before_enqueue(self, task: OutgoingTask) -> None:
         self.note("before_enqueue")
 
-    def after_enqueue(self, order: OutgoingTask, handle: Any) -> None:
+    def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
         self.note("after_enqueue")
 
     async def before_worker_boot(self) -> None:
@@ -256,10 +256,10 @@ def test_enqueue_hooks_can_edit_the_task() -> None:
     log: list[str] = []
 
     class Tracing(Middleware):
-        def before_enqueue(self, order: OutgoingTask) -> None:
+        def before_enqueue(self, task: OutgoingTask) -> None:
             order.set_header("trace", f"{order.name}-1")
 
-        def after_enqueue(self, order: OutgoingTask, handle: Any) -> None:
+        def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
             log.append(handle.id)
 
     agent = Agent("a", middleware=[Tracing()])
@@ -279,7 +279,7 @@ def test_before_enqueue_may_refuse_the_task(namespace: str) -> None:
     """Then nothing is sent."""
 
     class Closed(Middleware):
-        def before_enqueue(self, order: OutgoingTask) -> None:
+        def before_enqueue(self, task: OutgoingTask) -> None:
             raise InvalidInput("closed for today")
 
     agent = Agent("a", middleware=[Closed()])
@@ -297,7 +297,7 @@ def test_a_failing_after_enqueue_changes_nothing(caplog: pytest.LogCaptureFixtur
     """The task is in the queue, so the caller gets its handle."""
 
     class Broken(Middleware):
-        def after_enqueue(self, order: OutgoingTask, handle: Any) -> None:
+        def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
             raise LookupError("metrics server")
 
     agent = Agent("a", middleware=[Broken()])
@@ -319,7 +319,7 @@ def test_unused_hooks_cost_nothing() -> None:
 class AsyncEnqueue(Middleware):
     """Has a hook that sync producers could not call."""
 
-    async def before_enqueue(self, order: OutgoingTask) -> None: ...  # type: ignore[override]
+    async def before_enqueue(self, task: OutgoingTask) -> None: ...  # type: ignore[override]
 
 
 class Misspelt(Middleware):

@@ -176,7 +176,7 @@ class EventMaker:
     def crash(self, task_id: str) -> None:
         assert self._shard.release(self._held(task_id), reason="crash") == 1
 
-    def lapse(self, task_id: str) -> None:
+    def reclaim(self, task_id: str) -> None:
         self._shard.expire_leases(self._held(task_id))
         assert self._shard.reclaim_expired().count == 1
 
