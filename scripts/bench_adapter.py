@@ -36,7 +36,7 @@ async def noop(i: int, payload: str | None = None) -> int:
 
 @agent.task
 async def work(i: int, payload: str | None = None) -> int:
-    return benchtask.tasks(i)
+    return benchtask.work(i)
 
 
 client = None

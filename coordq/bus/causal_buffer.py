@@ -3,7 +3,8 @@
 The rule is that of Birman, Schiper and Stephenson (1991), see `causal_clock.py`. Each waiting
 message watches one missing predecessor at a time, so that an arrival concerns only the messages
 that wait for it. A predecessor that does not come is given up when the caller knows that it is lost
-(`absent`), after a time (`ripen`), or when too many messages wait. Callers pass the time.
+(`give_up_missing`), after a time (`release_expired`), or when too many messages wait.
+Callers pass the time.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ def checkpoint(claim_key: str, state: bytes) -> Call[bool]:
 
 
 def get_checkpoints(shard: int, ids: Sequence[str]) -> Call[list[dict[str, bytes]]]:
-    """Read what up to 500 tasks have saved, as `read_memory` takes it; {} for nothing.
+    """Read what up to 500 tasks have saved, as `read_saved_state` takes it; {} for nothing.
 
     Only needed for tasks whose claim says so (`Claim.saved`).
     """

@@ -13,7 +13,7 @@
     k its fallback task   a the task whose fallback it is
     D delay after its parents, ms
     w what it waits for, having no handler: a (approval), s:<signal>, t (time)
-    B ids of the tasks that it depends on, without a flow; at most BEHIND_MAX
+    B ids of the tasks that it depends on, without a flow; at most DEPENDS_ON_MAX
 """
 
 from __future__ import annotations

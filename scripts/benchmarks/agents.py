@@ -88,13 +88,12 @@ def _done(number: int) -> dict[str, int]:
 
 
 def _looks(client: Client) -> Figures:
-    routing = client.routing
     queries: dict[str, Callable[[], object]] = {
         "find by role": lambda: client.agents.find(role="role-3"),
         "find by words": lambda: client.agents.find(text="orders district 77", limit=10),
         "find among all": lambda: client.agents.find(task="job", limit=10),
-        "recommend by skill": lambda: routing.recommend(capabilities=["skill-3"], limit=5),
-        "recommend among all": lambda: routing.recommend("job", limit=5),
+        "recommend by skill": lambda: client.agents.recommend(capabilities=["skill-3"], limit=5),
+        "recommend among all": lambda: client.agents.recommend("job", limit=5),
     }
     figures: Figures = {}
     for name, call in queries.items():

@@ -61,7 +61,7 @@ def _topology() -> Figures:
         for one, other in pairs:
             view.can_send(one, other)
         spent_s = clock.monotonic() - start
-        figures[f"topology of 1,000, {kind}: may_talk, us"] = spent_s / ASKED * 1e6
+        figures[f"topology of 1,000, {kind}: can_send, us"] = spent_s / ASKED * 1e6
     return figures
 
 

@@ -204,7 +204,7 @@ def test_agent_stats_combine_totals_and_recent_rates(client: Client, shard: Shar
     recent = {"ended_s": 2.5, "success_percent": 50.0, "mean_ms": None}
     shard.run(set_leader_report(7, "rates", {"agents": {"ada": recent, "gone": recent}}, 60_000))
 
-    (ada,) = client.fleet.agent_stats()
+    (ada,) = client.agents.stats()
 
     assert ada.to_json() == {
         "name": "ada",
@@ -227,7 +227,7 @@ async def test_the_async_client_behaves_the_same(
     add_worker(shard, "w1", silent_ms=50_000, agents=[{"name": "ada"}])
     async with coordq.connect_async(redis_url, namespace=client.namespace) as aclient:
         status = await aclient.fleet.status()
-        assert await aclient.fleet.agent_stats() == client.fleet.agent_stats()
+        assert await aclient.agents.stats() == client.agents.stats()
         await aclient.fleet.set_expected_size(3)
         assert await aclient.fleet.set_read_only(on=True, reason="because")
         forced = await aclient.tasks.enqueue("job", force=True)

@@ -42,7 +42,12 @@ def test_register_passes_all_options(shell: Shell, client: Client) -> None:
         ["http", "python"],
         frozenset({"review"}),
     )
-    assert (view.interests, view.zones, view.max_load, view.weight) == ("rail", ("mars",), 3, 2)
+    assert (view.interests, view.zones, view.max_concurrency, view.weight) == (
+        "rail",
+        ("mars",),
+        3,
+        2,
+    )
     assert (view.stand_ins, view.persona) == (("bob",), {"voice": "short"})
     assert client.agents.heartbeat("ann") == 300
 

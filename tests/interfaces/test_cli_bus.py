@@ -17,6 +17,7 @@ def test_publish_sends_body_and_options(shell: Shell, client: Client) -> None:
         message_id = shell.line(
             *("bus", "publish", "orders.created", "number=7", "tags:=[1]"),
             *("--sender", "me", "--kind", "news", "--priority", "critical"),
+            *("--correlation-id", "order-7"),
         )
         delivery = orders.receive(10)
 
@@ -24,6 +25,7 @@ def test_publish_sends_body_and_options(shell: Shell, client: Client) -> None:
     message = delivery.message
     assert (message.id, message.body) == (message_id, {"number": 7, "tags": [1]})
     assert (message.sender, message.kind, message.priority) == ("me", "news", "critical")
+    assert message.correlation_id == "order-7"
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def test_enqueue_with_limits_and_cost(shell: Shell, client: Client) -> None:
 def test_limits_are_listed_and_shown(shell: Shell) -> None:
     """As a table, as fields, and as JSON."""
     shell("limit", "set", "queue:slow", "--concurrency", "2")
-    shell("limit", "pause", "openai", "--during", "2h")
+    shell("limit", "pause", "openai", "--duration", "2h")
 
     listed = shell("limit", "list").stdout
     assert "queue:slow\t2 at once\t0\t0\tnow" in listed
@@ -71,7 +71,7 @@ def test_pause_and_resume(shell: Shell, client: Client) -> None:
         ("limit set 'bad name' --rate 5/s", 2, "not allowed"),
         ("limit show nothing", 3, "no limit 'nothing'"),
         ("limit delete nothing", 3, "no limit 'nothing'"),
-        ("limit pause openai --during soon", 2, "not a duration"),
+        ("limit pause openai --duration soon", 2, "not a duration"),
         ("enqueue ask --limit queue:default", 2, "without naming"),
         ("enqueue ask --cost lots", 2, "lots"),
         ("enqueue ask --unique k --on-duplicate throttle", 2, "unique_for"),

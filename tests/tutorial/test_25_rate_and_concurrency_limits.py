@@ -150,7 +150,7 @@ def test_limits_on_the_command_line(shell: Shell) -> None:
     """`coordq limit` has `set`, `show`, `list`, `pause`, `resume` and `delete`."""
     assert "100 in 60 s" in shell("limit", "set", "github", "--rate", "100/min")
     assert json.loads(shell("limit", "show", "github", "--json"))["waiting"] == 0
-    shell("limit", "pause", "github", "--during", "5m")
+    shell("limit", "pause", "github", "--duration", "5m")
     assert "paused" in shell("limit", "list")
     shell("limit", "resume", "github")
     shell("limit", "delete", "github")

@@ -188,18 +188,18 @@ tasks:
 
 
 def test_agent_stats_count_successes_and_failures(shell: Shell, client: Client) -> None:
-    """`client.fleet.agent_stats()` and `coordq agent stats` sum over all live workers."""
+    """`client.agents.stats()` and `coordq agent stats` sum over all live workers."""
     for task in ("recall", "look_up"):
         client.tasks.run(task, QUESTION, wait_timeout=60)
     client.tasks.enqueue("refuse", QUESTION)
 
     wait_until(
-        lambda: {one.name for one in client.fleet.agent_stats() if one.succeeded} >= {"ada", "bob"},
+        lambda: {one.name for one in client.agents.stats() if one.succeeded} >= {"ada", "bob"},
         what="the next heartbeat",
     )
-    wait_until(lambda: any(one.failed for one in client.fleet.agent_stats()), what="the failure")
+    wait_until(lambda: any(one.failed for one in client.agents.stats()), what="the failure")
 
-    seen = {one.name: one for one in client.fleet.agent_stats()}
+    seen = {one.name: one for one in client.agents.stats()}
     assert seen["ada"].roles == ("historian",)
     assert seen["ada"].success_percent == 100.0
     assert seen["bob"].failed > 0

@@ -83,7 +83,7 @@ def test_an_operator_can_override_a_profile(client: Client) -> None:
 
 def test_recommend_ranks_agents_and_gives_reasons(client: Client) -> None:
     """The score combines an agent's capabilities, load, success rate and speed."""
-    (best,) = client.routing.recommend("review", preferred_capabilities=["python", "rust"])
+    (best,) = client.agents.recommend("review", preferred_capabilities=["python", "rust"])
 
     assert best.agent.name == "critic"
     assert best.reasons[0] == "has python and lacks rust"

@@ -128,7 +128,7 @@ def test_an_agent_can_have_a_breaker(client: Client, worker: object) -> None:  #
             client.tasks.run("paint", {"colour": "octarine"}, wait_timeout=60)
 
     def recommended() -> list[str]:
-        return [one.agent.name for one in client.routing.recommend(role="artist", limit=2)]
+        return [one.agent.name for one in client.agents.recommend(role="artist", limit=2)]
 
     wait_until(lambda: recommended() == ["sculptor"], what="the painter to be left out")
     assert client.breakers.get("agent:painter").state == "open"

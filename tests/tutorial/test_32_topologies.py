@@ -36,7 +36,7 @@ async def write(text: str) -> str:
 pytestmark = pytest.mark.usefixtures("worker")
 
 
-def test_without_a_topology_all_agents_may_talk(client: Client) -> None:
+def test_without_a_topology_all_agents_can_send(client: Client) -> None:
     """A topology is optional."""
     assert client.topology.can_send("critic", "writer")
 

@@ -7,11 +7,13 @@ from collections.abc import Collection
 from typing import Any
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations import agents
+from coordq.client.operations import agent_selection, agents, fleet
 from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.agents.agent_profile import TTL_S
 from coordq.fleet.agents.directory import AgentView, Directory
+from coordq.fleet.agents.recommend import Recommendation
 from coordq.fleet.agents.registry import StandIn
+from coordq.fleet.agents.stats import AgentStats
 
 
 class AsyncAgentsAPI(AsyncAPIBase):
@@ -24,6 +26,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
         self.directory = Directory()
+        self._breakers = agent_selection.BreakerSnapshot()
 
     async def register(
         self,
@@ -133,6 +136,49 @@ class AsyncAgentsAPI(AsyncAPIBase):
                 state=state,
             )
         )
+
+    async def recommend(
+        self,
+        task: str = "",
+        *,
+        limit: int = 3,
+        preferred_capabilities: Collection[str] = (),
+        role: str = "",
+        capabilities: Collection[str] = (),
+        zone: str = "",
+        text: str = "",
+        max_load: float | None = None,
+    ) -> builtins.list[Recommendation]:
+        """Recommends up to `limit` agents for some work, best first, with a score and reasons.
+
+        An agent must meet all conditions, which are those of `client.agents.find`. The score, from
+        0 to 1, counts its preferred capabilities, how free it is, how often it succeeds and how
+        fast it is. Agents whose breaker, `agent:<name>`, is open are left out.
+
+        Raises InvalidOption, InvalidName.
+        """
+        return await self._run(
+            agent_selection.recommend_agents(
+                self.directory,
+                self._breakers,
+                limit,
+                preferred=preferred_capabilities,
+                task=task,
+                role=role,
+                capabilities=capabilities,
+                zone=zone,
+                text=text,
+                max_load=max_load,
+            )
+        )
+
+    async def stats(self) -> tuple[AgentStats, ...]:
+        """Returns successes, failures, durations and running tasks of each agent.
+
+        They count from the start of the workers that are alive; while a supervisor leads, also for
+        the last minute.
+        """
+        return await self._run(fleet.agent_stats())
 
     async def set_stand_in(self, name: str, stand_in: str | None, *, by: str = "operator") -> None:
         """Lets `stand_in` act for an agent until that is online again. None ends it.

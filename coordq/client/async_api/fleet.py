@@ -6,7 +6,6 @@ from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.operations import fleet, ping
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.ping import AgentPing
-from coordq.fleet.agents.stats import AgentStats
 from coordq.fleet.membership.status import FleetStatus
 
 
@@ -19,14 +18,6 @@ class AsyncFleetAPI(AsyncAPIBase):
         Without a leader this client judges their health, by the same rules.
         """
         return await self._run(fleet.status())
-
-    async def agent_stats(self) -> tuple[AgentStats, ...]:
-        """Returns successes, failures, durations and running tasks of each agent.
-
-        They count from the start of the workers that are alive; while a supervisor leads, also for
-        the last minute.
-        """
-        return await self._run(fleet.agent_stats())
 
     async def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
         """Measures the round trip to each agent, through its worker. Returns them by name.

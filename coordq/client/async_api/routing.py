@@ -12,7 +12,6 @@ from coordq.client.operations import agent_selection, agents
 from coordq.client.routing_context import RoutingContext
 from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.recommend import Recommendation
 
 if TYPE_CHECKING:
     from coordq.fleet.semantic.cache import RouteCacheStats
@@ -75,41 +74,6 @@ class AsyncRoutingAPI(AsyncAPIBase):
     async def cache_stats(self) -> RouteCacheStats:
         """Returns the hits of the cache since `configure`, and how many of them were wrong."""
         return self.context.router.current.report()
-
-    async def recommend(
-        self,
-        task: str = "",
-        *,
-        limit: int = 3,
-        preferred_capabilities: Collection[str] = (),
-        role: str = "",
-        capabilities: Collection[str] = (),
-        zone: str = "",
-        text: str = "",
-        max_load: float | None = None,
-    ) -> list[Recommendation]:
-        """Recommends up to `limit` agents for some work, best first, with a score and reasons.
-
-        An agent must meet all conditions, which are those of `client.agents.find`. The score, from
-        0 to 1, counts its preferred capabilities, how free it is, how often it succeeds and how
-        fast it is. Agents whose breaker, `agent:<name>`, is open are left out.
-
-        Raises InvalidOption, InvalidName.
-        """
-        return await self._run(
-            agent_selection.recommend_agents(
-                self.context.directory,
-                self.context.breakers,
-                limit,
-                preferred=preferred_capabilities,
-                task=task,
-                role=role,
-                capabilities=capabilities,
-                zone=zone,
-                text=text,
-                max_load=max_load,
-            )
-        )
 
     async def load_balancer(
         self,

@@ -28,7 +28,7 @@ WEIGHT_MAX: Final = 1000.0
 WEIGHT_MIN: Final = 0.01
 TTL_S: Final = 30.0
 TTL_MAX_S: Final = 86_400.0
-OVERRIDABLE: Final = ("interests", "zone", "max_load", "weight", "stand_ins")
+OVERRIDABLE: Final = ("interests", "zone", "max_concurrency", "weight", "stand_ins")
 """Fields that an operator can override; the others come from the agent's code or registration."""
 
 
@@ -46,7 +46,7 @@ class AgentProfile(JSONFields):
     """What texts should be routed to it, in words."""
     zone: str = ""
     """Its zone; empty: that of its workers."""
-    max_load: int = 0
+    max_concurrency: int = 0
     """How many tasks it should have at once; 0: as many as its workers have slots."""
     weight: float = 1.0
     """Its share of the work that balancers distribute, relative to others."""
@@ -236,7 +236,7 @@ _CHECKS: Final[dict[str, Callable[[str, str, Any], Any]]] = {
     "persona": _persona,
     "interests": _text,
     "zone": _optional_name,
-    "max_load": _load,
+    "max_concurrency": _load,
     "weight": _weight,
     "stand_ins": _names,
     "ttl": _ttl,

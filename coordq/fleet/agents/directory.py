@@ -49,7 +49,7 @@ class AgentView(JSONFields):
     interests: str
     zones: tuple[str, ...]
     """Its own, or those of its workers."""
-    max_load: int
+    max_concurrency: int
     weight: float
     stand_ins: tuple[str, ...]
     """Agents that can replace it."""
@@ -62,8 +62,8 @@ class AgentView(JSONFields):
     slots: int
     """How many tasks its workers can run, for all their agents."""
     load: float
-    """From 0, idle, to 1, full: the used share of its workers' slots, or of its own max_load if
-    that is higher."""
+    """From 0, idle, to 1, full: the used share of its workers' slots, or of its own max_concurrency
+    if that is higher."""
     succeeded: int
     failed: int
     worked_ms: int
@@ -161,7 +161,7 @@ class _Snapshot:
             profile, words = registered.profile, registered.words
         zones: Collection[str] = (profile.zone,) if profile.zone else live.zones if live else ()
         if live is not None and live.workers:
-            own = live.running / profile.max_load if profile.max_load else 0.0
+            own = live.running / profile.max_concurrency if profile.max_concurrency else 0.0
             load = max(live.busy / live.slots if live.slots else 0.0, own)
             return _Row(name, profile, words, SERVING, min(1.0, load), zones)
         external = self.external.get(name)
@@ -293,7 +293,7 @@ def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
         persona=profile.persona,
         interests=profile.interests,
         zones=tuple(sorted(row.zones)),
-        max_load=profile.max_load,
+        max_concurrency=profile.max_concurrency,
         weight=profile.weight,
         stand_ins=profile.stand_ins,
         stand_in=snapshot.stand_ins.get(name),

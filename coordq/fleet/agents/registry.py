@@ -114,7 +114,7 @@ def heartbeat_agent(name: str, *, load: float | None = None) -> Call[int]:
 def override_agent(name: str, overrides: str, *, version: int, by: str) -> Call[UpdateResult]:
     """Replace the overrides of an operator.
 
-    overrides: JSON, as `agent_profile.said_text` makes it.
+    overrides: JSON, as `agent_profile.overrides_text` makes it.
     """
     return Call("fleet/override_agent", 0, (name, version, overrides, by), _read_result)
 

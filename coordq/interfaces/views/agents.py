@@ -105,7 +105,7 @@ def agent_fields(view: AgentView) -> Fields:
         ("interests", one_line(view.interests)),
         ("zone", ", ".join(view.zones)),
         ("load", _load(view)),
-        ("max concurrency", format_number(view.max_load) if view.max_load else ""),
+        ("max concurrency", format_number(view.max_concurrency) if view.max_concurrency else ""),
         ("weight", f"{view.weight:g}"),
         ("stand-ins", ", ".join(view.stand_ins)),
     ]

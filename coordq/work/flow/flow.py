@@ -53,7 +53,7 @@ class Flow(FlowMetadata, FlowBase):
     name: a name as in `coordq.names`. Several flows may have the same name.
     ttl: how long the flow and its tasks are kept after its end; seconds or a timedelta.
     description, labels: texts for people.
-    options: defaults for all tasks, as in coordq.Options.
+    options: defaults for all tasks, as in coordq.TaskOptions.
 
     Raises InvalidName, InvalidFlow, InvalidOption, InvalidTime.
     """
@@ -101,7 +101,7 @@ class Flow(FlowMetadata, FlowBase):
         fallback: runs in its place when it fails for good: a task, a (task, args) pair, a step, or
             a list of these, tried in order. A fallback without arguments gets those of the task.
         delay: seconds between the end of the parents and the start.
-        options: as in coordq.Options.
+        options: as in coordq.TaskOptions.
 
         Raises InvalidFlow, InvalidCondition, InvalidArguments, InvalidOption, InvalidName.
         """

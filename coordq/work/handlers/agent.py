@@ -157,8 +157,8 @@ class Agent:
         validate_by: a role. A result counts only if an agent with this role accepts it: its task
             `validate(task, args, result)` returns true, false, or {"ok": ..., "note": ...}.
             Otherwise the attempt fails with ResultRejected.
-        options: as in coordq.Options (queue, priority, timeout, max_attempts, backoff, ...); those
-            of a producer override them.
+        options: as in coordq.TaskOptions (queue, priority, timeout, max_attempts, backoff, ...);
+            those of a producer override them.
 
         Raises InvalidAgent.
         """

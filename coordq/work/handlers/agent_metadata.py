@@ -29,7 +29,7 @@ class AgentMetadata:
     """The persona as it was defined."""
     persona: Persona | None
     interests: str
-    max_load: int
+    max_concurrency: int
     weight: float
     stand_ins: tuple[str, ...]
 
@@ -38,7 +38,7 @@ class AgentMetadata:
         return {
             "persona": self.persona_definition,
             "interests": self.interests,
-            "max_load": self.max_load,
+            "max_concurrency": self.max_concurrency,
             "weight": self.weight,
             "stand_ins": list(self.stand_ins),
         }

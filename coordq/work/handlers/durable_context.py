@@ -157,7 +157,7 @@ class DurableContext:
         key: its name among the tasks of this one, and in a flow its name there; by default it
             follows from the order of calls.
         after: ids of tasks that must succeed first.
-        options: as in coordq.Options.
+        options: as in coordq.TaskOptions.
 
         Raises InvalidInput, FlowEnded, DependencyCycle, StaleClaim, RedisFull.
         """

@@ -37,7 +37,7 @@ class MessagingContext:
 
     @property
     def message(self) -> Any:
-        """The message that is handled, a `coordq.bus.Message`; None in a task."""
+        """The message that is handled, a `coordq.bus.message.Message`; None in a task."""
         return getattr(self._claim, "message", None)
 
     @property
@@ -95,7 +95,7 @@ class MessagingContext:
         """Ask an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
 
         The envelope is that of `publish`. A run that is repeated asks again; `ctx.session.ask` does
-        not. Raises as `client.bus.ask`: WaitTimeout, RequestFailed, AgentNotFound, GroupNotFound,
+        not. Raises as `client.bus.ask`: WaitTimeout, AskFailed, AgentNotFound, GroupNotFound,
         TopologyDenied.
         """
         return self.client.bus.ask(to, body, timeout=timeout, **self._envelope(options))

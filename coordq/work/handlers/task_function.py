@@ -162,7 +162,7 @@ class TaskFunction(Generic[P, R]):
         return self.handler.name
 
     def options(self, **changes: Any) -> TaskFunction[P, R]:
-        """The same task with other options, as in coordq.Options.
+        """The same task with other options, as in coordq.TaskOptions.
 
         Raises InvalidOption, InvalidTime, InvalidName.
         """

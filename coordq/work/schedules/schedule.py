@@ -47,7 +47,7 @@ class Schedule(JSONFields):
     task: str
     args: Mapping[str, Any]
     options: Mapping[str, Any]
-    """As in coordq.Options, but as plain JSON: seconds for times, text for the backoff."""
+    """As in coordq.TaskOptions, but as plain JSON: seconds for times, text for the backoff."""
     every_ms: int = 0
     """0: `cron` says when."""
     cron: str = ""
@@ -255,7 +255,7 @@ def _value_to_json(value: Any) -> Any:
 
 
 def _options_from_json(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options as coordq.Options takes them."""
+    """The options as coordq.TaskOptions takes them."""
     converted = dict(options)
     if isinstance(converted.get("backoff"), str):
         from coordq.work.handlers.backoff import Backoff

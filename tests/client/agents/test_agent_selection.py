@@ -26,15 +26,15 @@ def test_an_agent_with_an_open_breaker_is_not_recommended(client: Client, url: s
     for name, load in (("ann", 0.1), ("bob", 0.5), ("eve", 0.9)):
         client.agents.register(name, role="reader", tasks=["read"], load=load)
     client.agents.register("far", role="writer")
-    before = client.routing.recommend("read", limit=2)
+    before = client.agents.recommend("read", limit=2)
     trip(client, "bob")
 
     with coordq.connect(url) as other:
-        after = other.routing.recommend("read", limit=2)
+        after = other.agents.recommend("read", limit=2)
 
     assert [one.agent.name for one in before] == ["ann", "bob"]
     assert [one.agent.name for one in after] == ["ann", "eve"]
-    assert client.routing.recommend("paint") == []
+    assert client.agents.recommend("paint") == []
     assert before[0].score > before[1].score
 
 
@@ -98,7 +98,7 @@ async def test_the_async_client_balances_and_recommends(url: str) -> None:
         balancer = await client.routing.load_balancer("response-time", task="read", quantile="p99")
         async with balancer.next_agent() as agent:
             name = agent.name
-        found = await client.routing.recommend("read")
+        found = await client.agents.recommend("read")
 
     assert (name, [one.agent.name for one in found]) == ("ann", ["ann"])
 
@@ -119,7 +119,7 @@ async def test_the_async_client_balances_and_recommends(url: str) -> None:
 def test_an_invalid_query_is_refused(client: Client, given: dict[str, Any]) -> None:
     """An empty result would hide the mistake."""
     with pytest.raises(CoordqError) as error:
-        client.routing.recommend(**given)
+        client.agents.recommend(**given)
 
     assert error.value.code in ("invalid-option", "invalid-name")
 

@@ -36,14 +36,14 @@ def test_an_external_agent_is_registered_found_and_unregistered(client: Client) 
 def test_an_override_survives_a_new_registration(client: Client) -> None:
     """The operator's values take precedence until they are removed."""
     client.agents.register("ann", weight=2, interests="rail")
-    client.agents.update("ann", weight=5, max_load=3)
+    client.agents.update("ann", weight=5, max_concurrency=3)
     client.agents.register("ann", weight=3, interests="road")
 
     both = client.agents.get("ann")
-    own = client.agents.update("ann", weight=None, max_load=None)
+    own = client.agents.update("ann", weight=None, max_concurrency=None)
 
-    assert (both.weight, both.max_load, both.interests) == (5, 3, "road")
-    assert (own.weight, own.max_load) == (3, 0)
+    assert (both.weight, both.max_concurrency, both.interests) == (5, 3, "road")
+    assert (own.weight, own.max_concurrency) == (3, 0)
 
 
 def test_a_stale_expected_version_is_refused(client: Client) -> None:
@@ -110,9 +110,9 @@ BAD_PROFILES: list[tuple[str, dict[str, Any], str]] = [
     ("ann", {"interests": 7}, "invalid-agent"),
     ("ann", {"interests": "\ud800"}, "invalid-agent"),
     ("ann", {"zone": "a b"}, "invalid-agent"),
-    ("ann", {"max_load": -1}, "invalid-agent"),
-    ("ann", {"max_load": 1.5}, "invalid-agent"),
-    ("ann", {"max_load": True}, "invalid-agent"),
+    ("ann", {"max_concurrency": -1}, "invalid-agent"),
+    ("ann", {"max_concurrency": 1.5}, "invalid-agent"),
+    ("ann", {"max_concurrency": True}, "invalid-agent"),
     ("ann", {"weight": 0}, "invalid-agent"),
     ("ann", {"weight": float("nan")}, "invalid-agent"),
     ("ann", {"weight": "2"}, "invalid-agent"),

@@ -26,7 +26,7 @@ def agent(name: str, **given: Any) -> AgentView:
         "persona": {},
         "interests": "",
         "zones": (),
-        "max_load": 0,
+        "max_concurrency": 0,
         "weight": 1.0,
         "stand_ins": (),
         "stand_in": None,

@@ -95,7 +95,7 @@ def test_breaker_opens_after_failures_and_closes_after_successes(
         assert run(client, "does", how="fail") is TaskFailed
 
     wait_until(lambda: changes(client) == ["breaker-opened"], what="an open breaker")
-    named = [one.agent.name for one in client.routing.recommend(role="support", limit=5)]
+    named = [one.agent.name for one in client.agents.recommend(role="support", limit=5)]
     assert named == ["bob"]
 
     assert run(client, "does", how="on") == "on", "claimed tasks still run"

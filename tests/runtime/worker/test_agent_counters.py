@@ -115,7 +115,7 @@ def test_idle_agents_are_not_reported() -> None:
 
 def agents(client: Client) -> dict[str, AgentStats]:
     """Return the stats of all agents by name."""
-    return {one.name: one for one in client.fleet.agent_stats()}
+    return {one.name: one for one in client.agents.stats()}
 
 
 def counts(client: Client, name: str) -> tuple[int, ...]:
@@ -143,7 +143,7 @@ def test_stats_of_agents_cover_all_workers(
     gate = tmp_path / "gate"
     waiting = client.tasks.enqueue("wait", {"path": str(gate)})
     wait_until(
-        lambda: [one.name for one in client.fleet.agent_stats() if one.running] == ["bob"],
+        lambda: [one.name for one in client.agents.stats() if one.running] == ["bob"],
         what="the one that waits",
     )
 

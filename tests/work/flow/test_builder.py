@@ -184,7 +184,7 @@ def test_middleware_is_called_for_tasks_of_a_flow() -> None:
 
     class Tracing(Middleware):
         def before_enqueue(self, task: OutgoingTask) -> None:
-            order.set_header("trace", order.name)
+            task.set_header("trace", task.name)
 
     traced = Agent("traced", middleware=[Tracing()])
 

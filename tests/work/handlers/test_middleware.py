@@ -257,7 +257,7 @@ def test_enqueue_hooks_can_edit_the_task() -> None:
 
     class Tracing(Middleware):
         def before_enqueue(self, task: OutgoingTask) -> None:
-            order.set_header("trace", f"{order.name}-1")
+            task.set_header("trace", f"{task.name}-1")
 
         def after_enqueue(self, task: OutgoingTask, handle: Any) -> None:
             log.append(handle.id)

@@ -95,7 +95,7 @@ def agent_find(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) ->
 @option("--limit -n", "How many to list at most.", type=int, default=3)
 def agent_recommend(cli: GlobalOptions, *, task: str, limit: int, **filters: Any) -> None:
     """Recommend agents for a task, the best first, with reasons."""
-    found = cli.client.routing.recommend(task, limit=limit, **_arguments(filters))
+    found = cli.client.agents.recommend(task, limit=limit, **_arguments(filters))
     empty = "No agent matches that is online and has no open circuit breaker."
     cli.print_table(found, RECOMMENDATION_COLUMNS, recommendation_rows, empty=empty)
 
@@ -136,7 +136,7 @@ def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     "--reset",
     "Use the agent's own value again.",
     multiple=True,
-    choices=("interests", "zone", "max-load", "weight", "stand-ins"),
+    choices=("interests", "zone", "max-concurrency", "weight", "stand-ins"),
 )
 def agent_update(
     cli: GlobalOptions,
@@ -194,7 +194,7 @@ def agent_stats(cli: GlobalOptions) -> None:
     counts as failed. The rate of the last minute needs a supervisor.
     """
     cli.print_table(
-        cli.client.fleet.agent_stats(), STATS_COLUMNS, stats_rows, empty="There are no workers."
+        cli.client.agents.stats(), STATS_COLUMNS, stats_rows, empty="There are no workers."
     )
 
 
@@ -216,7 +216,6 @@ def _arguments(options: dict[str, Any]) -> dict[str, Any]:
     names = {
         "capability": "capabilities",
         "prefer": "preferred_capabilities",
-        "max_concurrency": "max_load",
     }
     return {names.get(name, name): value for name, value in options.items()}
 

@@ -86,7 +86,6 @@ def bus_publish(
     it is a text, which is also the body if none is given. KEY=VALUE works as in `coordq enqueue`.
     """
     routing = _take_routing_options(options, allowed=route)
-    options["correlation"] = options.pop("correlation_id")
     options = {key: value for key, value in options.items() if value}
     has_body = bool(pairs) or body is not None or text is not None
     if route:

@@ -91,10 +91,10 @@ def limit_delete(cli: GlobalOptions, *, name: str) -> None:
 
 @limit_command.command("pause")
 @click.argument("name")
-@option("--during", "For this time. Default: until it is resumed.", type=DURATION)
-def limit_pause(cli: GlobalOptions, *, name: str, during: float | None) -> None:
+@option("--duration", "For this time. Default: until it is resumed.", type=DURATION)
+def limit_pause(cli: GlobalOptions, *, name: str, duration: float | None) -> None:
     """Start no more tasks that count against a limit; running ones continue."""
-    cli.client.limits.pause(name, during)
+    cli.client.limits.pause(name, duration)
     cli.print({"name": name, "paused": True}, f"limit {name} is paused")
 
 
