@@ -1,14 +1,26 @@
-"""Runs coroutines in the background of an event loop; none is lost, and none fails unnoticed."""
+"""Runs all background tasks and threads; none is lost, and none fails unnoticed.
+
+| work | started with | after an error |
+|---|---|---|
+| a job that ends by itself | `start` | it is logged |
+| a loop that can begin anew | `keep_running` | it is logged, and the loop restarts |
+| what cannot be restarted | `start`, with `on_error` | that logs it and ends the process |
+| a task that its caller awaits | `start_awaited` | it is raised there |
+| a thread | `start_thread` | it is logged |
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterator
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
+RESTART_S: Final = 0.1
+RESTART_MAX_S: Final = 10.0
 _log = logging.getLogger("coordq")
 
 
@@ -19,7 +31,7 @@ class BackgroundTasks:
     """
 
     def __init__(self, on_error: Callable[[BaseException], None] | None = None) -> None:
-        self._on_error = on_error or _log_error
+        self._on_error = on_error
         self._running: set[asyncio.Task[Any]] = set()
 
     def start(
@@ -31,9 +43,41 @@ class BackgroundTasks:
         task.add_done_callback(self._ended)
         return task
 
+    def keep_running(self, loop: Callable[[], Awaitable[object]]) -> asyncio.Task[None]:
+        """Run `loop()` until it returns or is cancelled; after an error, log it and run it again.
+
+        The pause before a restart doubles from 0.1 s to 10 s while the loop keeps failing.
+        """
+        return self.start(_restart_after_errors(loop))
+
+    @staticmethod
+    def start_awaited(work: Awaitable[T]) -> asyncio.Future[T]:
+        """Start work that the caller keeps and awaits: its error is raised there, not logged."""
+        return asyncio.ensure_future(work)
+
+    @staticmethod
+    def start_thread(
+        work: Callable[..., object], *args: object, name: str | None = None
+    ) -> threading.Thread:
+        """Call `work(*args)` in a daemon thread, and log the error that ends it."""
+
+        def run() -> None:
+            try:
+                work(*args)
+            except Exception:  # noqa: BLE001 - nobody else would see it
+                _log.exception("background thread %s failed", name or _name(work))
+
+        thread = threading.Thread(target=run, name=name, daemon=True)
+        thread.start()
+        return thread
+
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        if self._on_error is None:
+            _log.error("background task %s failed", _name(task.get_coro()), exc_info=error)
+        else:
             self._on_error(error)
 
     def __len__(self) -> int:
@@ -60,5 +104,21 @@ class BackgroundTasks:
         await self.wait()
 
 
-def _log_error(error: BaseException) -> None:
-    _log.error("A background task failed: %s", error, exc_info=error)
+async def _restart_after_errors(loop: Callable[[], Awaitable[object]]) -> None:
+    now, pause_s = asyncio.get_running_loop().time, RESTART_S
+    while True:
+        began, work = now(), loop()
+        try:
+            await work
+        except Exception:  # noqa: BLE001 - whatever it is, the loop is needed
+            if now() - began > RESTART_MAX_S:
+                pause_s = RESTART_S
+            _log.exception("background task %s failed; it restarts in %g s", _name(work), pause_s)
+        else:
+            return
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, RESTART_MAX_S)
+
+
+def _name(work: object) -> str:
+    return getattr(work, "__qualname__", repr(work))

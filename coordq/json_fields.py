@@ -7,7 +7,10 @@ from collections.abc import Mapping
 from dataclasses import fields
 from enum import Enum
 from functools import cache
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
+
+READ_DEPTH_MAX: Final = 300
+"""Deeper than coordq writes JSON, and flat enough for the recursive code that handles it next."""
 
 
 class JSONFields:
@@ -48,10 +51,37 @@ def plain(value: Any) -> Any:
     return value
 
 
+def read_json(text: bytes | str) -> Any:
+    """Parses JSON that anybody may have written. Raises ValueError, and nothing else."""
+    try:
+        value = json.loads(text)
+    except (RecursionError, TypeError) as error:
+        raise ValueError(f"it cannot be read as JSON: {error}") from None
+    if len(text) > 2 * READ_DEPTH_MAX and _is_too_deep(text, value):
+        raise ValueError(f"it is nested more than {READ_DEPTH_MAX} levels deep")
+    return value
+
+
+def _is_too_deep(text: Any, value: Any) -> bool:
+    if sum(map(text.count, "[{" if isinstance(text, str) else b"[{")) <= READ_DEPTH_MAX:
+        return False
+    level = [value] if type(value) in {list, dict} else []
+    for _ in range(READ_DEPTH_MAX):
+        level = [
+            inner
+            for outer in level
+            for inner in (outer.values() if type(outer) is dict else outer)
+            if type(inner) is list or type(inner) is dict
+        ]
+        if not level:
+            return False
+    return True
+
+
 def parse_object(text: bytes | str) -> dict[str, Any]:
     """The JSON object in `text`; {} when it is anything else."""
     try:
-        found = json.loads(text)
+        found = read_json(text)
     except ValueError:
         return {}
     return found if isinstance(found, dict) else {}

@@ -17,6 +17,7 @@ from coordq.bus.channel import LANES
 from coordq.causal_clock import CausalClock, read_clock
 from coordq.errors import InvalidMessage, InvalidTime
 from coordq.ids import created_ms, is_id, new_id
+from coordq.json_fields import read_json
 from coordq.names import TRACEPARENT
 from coordq.number_validation import is_number, is_whole
 
@@ -257,7 +258,7 @@ def read_message(
         return Message(
             id_, channel, value, "", "message", priority, "", "", "", 1, "", attempt, expires_ms
         )
-    encoded = json.loads(header)
+    encoded = read_json(header)
     if type(encoded) is not dict:
         raise ValueError("an envelope is a JSON object")
     clock = encoded.pop("o", None)

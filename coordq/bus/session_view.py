@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.bus.message import Message, read_message
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 
 _STATES: Final = {"j": "joined", "i": "invited", "l": "left"}
 
@@ -152,7 +151,7 @@ def read_view(
     return SessionView(
         id=session_id,
         state=fields.get("state", ""),
-        about=json.loads(fields.get("about") or "null"),
+        about=read_json(fields.get("about") or "null"),
         opened_by=fields.get("by", ""),
         opened_ms=number("opened"),
         closed_ms=number("closed"),

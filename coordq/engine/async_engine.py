@@ -14,6 +14,7 @@ from typing import Any, Protocol, Self, TypeVar
 import redis
 import redis.asyncio as aredis
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.engine import fake, rejection, replication, schema
 from coordq.engine.call import Argument, Call, blocking
 from coordq.engine.reconnect import retry_until_connected_async
@@ -140,7 +141,7 @@ class AsyncEngine:
             for at, call in remaining:
                 results[at] = await self.run(call)
 
-        runners = [asyncio.create_task(run_next()) for _ in range(WINDOW)]
+        runners = [BackgroundTasks.start_awaited(run_next()) for _ in range(WINDOW)]
         try:
             await asyncio.gather(*runners)
         finally:

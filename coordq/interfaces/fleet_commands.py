@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 from collections.abc import Callable
 from typing import Any, Final
@@ -13,6 +12,7 @@ from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError, FleetNotFound, WaitTimeout
 from coordq.fleet.spawner_registry import list_spawners, reply_inbox_name, send_spawner_command
+from coordq.json_fields import read_json
 
 BLOCK_S: Final = 2.0
 """After this time without a reply, we check whether the fleet still runs."""
@@ -61,7 +61,7 @@ def _next_answer(engine: Engine, key: str, deadline: float | None) -> dict[str, 
     reply = engine.execute(0, "BLPOP", key, f"{block_s:.3f}", timeout_s=block_s)
     if reply is None:
         return None
-    answer = json.loads(reply[1])
+    answer = read_json(reply[1])
     assert isinstance(answer, dict), "only the fleet knows the random name of this key"
     return answer
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from coordq.durations import format_duration
+from coordq.json_fields import read_json
 from coordq.work.task import Task
 
 SHOWN_MAX: Final = 5
@@ -56,7 +56,7 @@ def read_wait(task: Task, fields: Mapping[str, bytes]) -> dict[str, Any]:
     if task.spec.waits_for.startswith("s:"):
         return {"kind": "signal", "name": task.spec.waits_for[2:]}
     try:
-        wait = json.loads(fields.get("wait", b"{}"))
+        wait = read_json(fields.get("wait", b"{}"))
     except ValueError:
         return {}
     return wait if isinstance(wait, dict) else {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -10,6 +9,7 @@ from typing import Any, Final
 from coordq.engine.call import Call
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.ids import is_id, shard_of
+from coordq.json_fields import read_json
 from coordq.work.limits.store import LimitWait, read_limit_wait
 from coordq.work.queue import Queue, read_queue
 from coordq.work.task import (
@@ -84,7 +84,7 @@ def get_task(task_id: str) -> Call[TaskDetails]:
             task_id,
             record,
             args=args,
-            progress=json.loads(progress) if progress else None,
+            progress=read_json(progress) if progress else None,
             position=None if position in {None, -1} else position,
             lease_left_ms=lease_left,
             due_in_ms=due_in,

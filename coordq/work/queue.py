@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.errors import InvalidOption, UnrecognizedData
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 
 LIMIT_MAX: Final = 2**53
@@ -206,7 +205,7 @@ def _read_stats(reply: Any) -> NamespaceStats:
 def _read_info(text: bytes) -> dict[str, Any]:
     """What a worker reports about itself; {} when that is not valid."""
     try:
-        info = json.loads(text)
+        info = read_json(text)
     except ValueError:
         return {}
     return info if isinstance(info, dict) else {}

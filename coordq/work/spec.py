@@ -24,6 +24,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
+from coordq.json_fields import read_json
 from coordq.wording import format_decimal
 
 if TYPE_CHECKING:
@@ -163,7 +164,7 @@ def _parse(line: bytes) -> TaskSpec:
         backoff=_backoff(options.get("b")),
         unique=options.get("u", ""),
         unique_ms=int(options.get("U", 0)),
-        headers=json.loads(unquote(options["h"])) if "h" in options else {},
+        headers=read_json(unquote(options["h"])) if "h" in options else {},
         schedule=schedule,
         occurrence_ms=int(occurrence or 0),
         tenant=options.get("T", ""),

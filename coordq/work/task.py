@@ -7,14 +7,13 @@ lua/lib/record.lua describes its four lines.
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, ClassVar, Final
 
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.ids import created_ms
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.work.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -181,7 +180,7 @@ def _text_at(fields: list[str], index: int) -> str:
 
 
 def _json(text: bytes) -> Any:
-    return json.loads(text) if text else None
+    return read_json(text) if text else None
 
 
 def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra: Any) -> Task:

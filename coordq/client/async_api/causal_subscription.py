@@ -65,7 +65,7 @@ class AsyncCausalSubscription(AsyncSubscription):
         is_new = not self._fetchers
         super()._start()
         if is_new and self._fetchers:
-            self._fetchers.append(asyncio.create_task(self._maintain()))
+            self._fetchers.append(self._tasks.start(self._maintain()))
 
     async def _maintain(self) -> None:
         """Gives up overdue predecessors, extends visibility, and renews the claim on the group."""

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.client.completion import CompletionKind
 from coordq.client.operations.operation import BLOCK_S, chunks
 from coordq.clock import monotonic
@@ -35,6 +36,7 @@ class AsyncCompletionWaiter(Generic[T]):
         self._kind = kind
         self._waiting: dict[int, _Waiting[T]] = {}
         self._listeners: dict[int, asyncio.Task[None]] = {}
+        self._tasks = BackgroundTasks()
         self._closed = False
 
     async def wait(self, subject: str, timeout: float | None) -> T:
@@ -62,7 +64,7 @@ class AsyncCompletionWaiter(Generic[T]):
         waiting = self._waiting.setdefault(shard, {})
         waiting.setdefault(subject, []).append(future)
         if shard not in self._listeners:
-            self._listeners[shard] = asyncio.create_task(self._listen(shard))
+            self._listeners[shard] = self._tasks.start(self._listen(shard))
         try:
             yield partial(self._receive, subject, future)
         finally:

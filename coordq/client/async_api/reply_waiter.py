@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from uuid import uuid4
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.bus.channel import shard_of_channel
 from coordq.bus.reply import Reply, read_reply, reply_address
 from coordq.client.operations.operation import BLOCK_S
@@ -47,6 +48,7 @@ class AsyncReplyWaiter:
         self._waiting: dict[str, AsyncReplyStream] = {}
         self._listener: asyncio.Task[None] | None = None
         self._after = "0"
+        self._tasks = BackgroundTasks()
         self._closed = False
 
     @contextmanager
@@ -57,7 +59,7 @@ class AsyncReplyWaiter:
         stream = AsyncReplyStream(reply_address(self._shard, self._name))
         self._waiting[question_id] = stream
         if self._listener is None:
-            self._listener = asyncio.create_task(self._listen())
+            self._listener = self._tasks.start(self._listen())
         try:
             yield stream
         finally:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Self
 from uuid import uuid4
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
 from coordq.bus.receive import ack_and_receive, extend_visibility
@@ -47,6 +48,7 @@ class AsyncSubscription(AsyncAPIBase):
         self._acks: list[EntryAck] = []
         self._acking: asyncio.Future[None] | None = None
         self._error: BaseException | None = None
+        self._tasks = BackgroundTasks()
         self._closed = False
         self._opened = False
 
@@ -139,7 +141,7 @@ class AsyncSubscription(AsyncAPIBase):
     def _start(self) -> None:
         if not self._fetchers and not self._closed:
             shards = range(self._shards)
-            self._fetchers = [asyncio.create_task(self._fetch_all(shard)) for shard in shards]
+            self._fetchers = [self._tasks.start(self._fetch_all(shard)) for shard in shards]
 
     async def _fetch_all(self, shard: int) -> None:
         """Fetches the messages of a shard while the buffer has room."""
@@ -197,7 +199,7 @@ class AsyncSubscription(AsyncAPIBase):
         """Acknowledges an entry, together with others that are acknowledged at the same time."""
         self._acks.append(entry)
         if self._acking is None:
-            self._acking = asyncio.ensure_future(self._flush_acks())
+            self._acking = BackgroundTasks.start_awaited(self._flush_acks())
         await asyncio.shield(self._acking)
 
     async def _flush_acks(self) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
-
 from coordq import clock
 from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import keys
 from coordq.ids import shard_of
+from coordq.json_fields import read_json
 from coordq.progress import Progress, read_progress
 from coordq.work.flow.status.critical_path import read_durations
 from coordq.work.flow.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
@@ -33,7 +32,7 @@ def read_flow_progress(namespace: str, seen: Operation[FlowView]) -> Operation[F
 
 def _read(text: bytes | None) -> Progress | None:
     try:
-        facts = json.loads(text or b"null")
+        facts = read_json(text or b"null")
     except ValueError:
         return None
     return read_progress(facts) if isinstance(facts, dict) else None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import secrets
 from typing import Any, Final
 
@@ -14,6 +13,7 @@ from coordq.errors import InvalidOption
 from coordq.fleet.agents import ping
 from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, Directory
 from coordq.fleet.agents.ping import AgentPing, PingRound
+from coordq.json_fields import read_json
 from coordq.number_validation import is_number
 
 TIMEOUT_MAX_S: Final = 60.0
@@ -43,5 +43,5 @@ def ping_agents(
         block_s = max(0.01, left_s)
         reply: Any = yield RedisCommand(0, ("BLPOP", answers, f"{block_s:.3f}"), timeout_s=block_s)
         if reply is not None:
-            pings.add_reply(json.loads(reply[1]), monotonic())
+            pings.add_reply(read_json(reply[1]), monotonic())
     return pings.result(views)

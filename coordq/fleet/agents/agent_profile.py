@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from coordq.errors import CoordqError, InvalidAgent, UnrecognizedData
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
 
@@ -125,7 +125,7 @@ def read_profile(agent: str, base: str | bytes, overrides: str | bytes = "{}") -
 
 def parse_json_object(text: str | bytes) -> dict[str, Any]:
     """Parse the description or the overrides. Raises ValueError for anything but a JSON object."""
-    return dict(json.loads(text))
+    return dict(read_json(text))
 
 
 def _line(facts: Mapping[str, Any]) -> str:

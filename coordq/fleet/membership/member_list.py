@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from coordq.engine.call import Argument, Call
 from coordq.fleet.agents.stats import whole_or_zero
-from coordq.json_fields import JSONFields, parse_object
+from coordq.json_fields import JSONFields, parse_object, read_json
 from coordq.phi_accrual import DEFAULT_BEAT_MS
 
 LEASE_BEATS: Final = 5
@@ -119,7 +119,7 @@ def new_member(name: str, info: WorkerInfo, *, now_ms: int, last_beat_ms: int) -
 def read_member(name: str, text: bytes) -> Member | None:
     """Parse a field of HASH members; None when coordq did not write it."""
     try:
-        facts = json.loads(text)
+        facts = read_json(text)
         penalty = float(facts.pop("penalty", 0))
         zone, health = str(facts.pop("zone")), WorkerHealth(facts.pop("health"))
         numbers = {key: int(facts[key]) for key in _WHOLE_FIELDS}

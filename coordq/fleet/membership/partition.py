@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from coordq.durations import format_duration
 from coordq.fleet.membership.member_list import Member
+from coordq.json_fields import read_json
 from coordq.wording import join_names, pluralize
 
 SETTLE_BEATS: Final = 2
@@ -181,7 +182,7 @@ class DetectorState:
 def read_detector_state(text: bytes) -> DetectorState:
     """The stored state; an empty one when coordq did not write it."""
     try:
-        facts = json.loads(text or b"{}")
+        facts = read_json(text or b"{}")
         partitions = [Partition.from_json(one) for one in facts.get("partitions", [])]
         return DetectorState(
             {partition.zone: partition for partition in partitions},

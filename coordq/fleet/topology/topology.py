@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from coordq.errors import InvalidTopology
 from coordq.fleet.topology.adaptive_rules import AdaptiveRules
+from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.number_validation import is_whole
 from coordq.suggestions import did_you_mean
@@ -156,7 +157,7 @@ def read_topology(facts: object) -> Topology:
 def load_topology(text: bytes | str) -> Topology | None:
     """Parse the text of Redis; None when coordq did not write it."""
     try:
-        return read_topology(json.loads(text))
+        return read_topology(read_json(text))
     except ValueError:
         return None
 

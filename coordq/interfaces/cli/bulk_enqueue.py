@@ -6,7 +6,6 @@ first.
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
 import tempfile
@@ -25,6 +24,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.option_mapping import from_file
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import format_number, printable
+from coordq.json_fields import read_json
 from coordq.wording import pluralize
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ class LineParser:
     def parse(self, line: bytes) -> Item:
         """The task in a line. Raises InvalidInput or click.BadParameter."""
         try:
-            value = json.loads(line)
+            value = read_json(line)
         except (ValueError, RecursionError) as error:
             raise InvalidArguments(f"it is not JSON: {error}") from error
         if not isinstance(value, dict):

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 from typing import Any
 
 import click
 
+from coordq import json_fields
 from coordq.errors import InvalidMessage
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.task_arguments import read_arguments
@@ -46,7 +46,7 @@ def read_text(file: str) -> str:
 def read_json(text: str, source: str) -> Any:
     """Parse JSON. source: where it is from, for errors. Raises InvalidMessage."""
     try:
-        return json.loads(text)
+        return json_fields.read_json(text)
     except ValueError as error:
         raise InvalidMessage(
             f"{source} is not JSON: {error}. For plain text use --text."

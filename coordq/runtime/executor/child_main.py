@@ -87,7 +87,8 @@ class ChildMain:
         """Shards that have not answered a heartbeat for nearly a lease."""
         self._ticks = 0
         self._consumers: list[TaskConsumer] = []
-        self._background = BackgroundTasks()
+        self._background = BackgroundTasks(self._on_failure)
+        self._failed = False
 
     async def run(self, sock: socket.socket) -> int:
         """Run tasks until told to stop; returns the exit code."""
@@ -146,6 +147,7 @@ class ChildMain:
             timeouts_ms={name: handler.timeout_ms for name, handler in handlers.items()},
             delays_s={name: one.batch.delay_s for name, one in handlers.items() if one.batch},
             times=times,
+            on_failure=self._on_failure,
             agent_counters=AgentCounterTable(
                 [(agent.name, agent.handlers) for agent in self._agents]
             ),
@@ -161,6 +163,7 @@ class ChildMain:
             chunk=max(1, -(-settings.concurrency // 4)),
             children=settings.processes,
             on_start=self._on_start,
+            on_failure=self._on_failure,
         )
         self._messages = MessageConsumer(
             engine,
@@ -233,6 +236,13 @@ class ChildMain:
                 await asyncio.sleep(PROBE_PAUSE_S)
         self._parent.send({"event": "idle", "round": number, "started": self._runner.started})
 
+    def _on_failure(self, error: BaseException) -> None:
+        """Give all claims back and end, rather than go on without a loop; the parent restarts."""
+        _log.critical("a background task failed: the child ends", exc_info=error)
+        self._failed = True
+        self._stopping.set()
+        self._closing.set()
+
     def _on_start(self) -> None:
         self._runner.write_counters()
         if self._recycling.reached(self._runner.started):
@@ -282,8 +292,8 @@ class ChildMain:
             consumer.drain()
         self._messages.drain()
         self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
-        emptied = asyncio.create_task(self._wait_until_empty())
-        stopping = asyncio.create_task(self._stopping.wait())
+        emptied = BackgroundTasks.start_awaited(self._wait_until_empty())
+        stopping = BackgroundTasks.start_awaited(self._stopping.wait())
         await asyncio.wait({emptied, stopping}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
         if not emptied.done():
@@ -325,11 +335,11 @@ class ChildMain:
         self._parent.send({"event": "bye"})
         await self._parent.flush()
         if stuck:
-            _exit(0)  # handlers in threads cannot be stopped, and would keep the process alive
+            _exit(int(self._failed))  # handlers in threads would keep the process alive
         await self._executor.close()
         await self._clients.close()
         await self._engine.close()
-        return 0
+        return int(self._failed)
 
 
 def _task_queues(agents: list[Agent]) -> list[str]:

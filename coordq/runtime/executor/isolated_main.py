@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, InvalidAgent
 from coordq.runtime.executor.context_clients import ContextClients
 from coordq.runtime.executor.executor import Executor
@@ -131,7 +132,7 @@ def main() -> None:
     sock = socket.socket(fileno=int(sys.argv[1]))
     sock.set_inheritable(False)
     job = _read_job(sock)
-    threading.Thread(target=_die_with_worker, args=(sock,), daemon=True).start()
+    BackgroundTasks.start_thread(_die_with_worker, sock)
     pipe = _ParentPipe(sock)
     try:
         outcome = asyncio.run(_run(job, pipe))

@@ -28,6 +28,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
 from coordq.errors import CrossShardDependency, InvalidArguments, InvalidLimit, PayloadTooLarge
+from coordq.json_fields import read_json
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.control_exceptions import (
     ControlException,
@@ -207,7 +208,7 @@ def error_body(error: BaseException, reason: str) -> bytes:
 
 def read_error(body: bytes) -> dict[str, str]:
     """Read what `error_body` wrote."""
-    read: dict[str, str] = json.loads(body)
+    read: dict[str, str] = read_json(body)
     return read
 
 

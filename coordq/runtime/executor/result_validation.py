@@ -10,11 +10,11 @@ validated once, however often the run is interrupted.
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.errors import ResultRejected
+from coordq.json_fields import read_json
 
 if TYPE_CHECKING:
     from coordq.work.claim import Claim
@@ -44,7 +44,7 @@ async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> Non
     if saved_result(claim) is None:
         await ctx.checkpoint({MARK: body.decode()})
     key = f"{TASK}-{hashlib.sha256(body).hexdigest()[:16]}"
-    question = {"task": ctx.name, "args": json.loads(claim.args), "result": json.loads(body)}
+    question = {"task": ctx.name, "args": read_json(claim.args), "result": read_json(body)}
     task_id = await ctx.spawn(TASK, question, key=key, role=role)
     good, note = _verdict(await ctx.wait_for(task_id, key=key))
     if good:

@@ -68,6 +68,8 @@ class TaskConsumerContext:
     """How many children the worker has."""
     on_start: Callable[[], None]
     """Called after tasks were started."""
+    on_failure: Callable[[BaseException], None] | None = None
+    """Called when a loop has failed. It cannot restart: it may have held claims or outcomes."""
 
     def unconfirmed_s(self, shard: int) -> float:
         """For how many seconds the parent has had no answer from a shard."""
@@ -98,7 +100,7 @@ class TaskConsumer:
         self._probes: list[asyncio.Future[int]] = []
         self._due_timer: asyncio.TimerHandle | None = None
         self._connections: list[DedicatedConnection] = []
-        self._tasks = BackgroundTasks()
+        self._tasks = BackgroundTasks(context.on_failure)
         self._claim_task: asyncio.Task[None] | None = None
 
     # -- start and end -------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from coordq import clock
+from coordq.background_tasks import BackgroundTasks
 from coordq.errors import InvalidArguments
 from coordq.runtime.executor.input_loader import needs_inputs
 from coordq.runtime.executor.outcomes import failed, snoozed
@@ -80,7 +81,9 @@ class TaskRunner:
         delays_s: Mapping[str, float] | None = None,
         times: TimeAccounting | None = None,
         agent_counters: AgentCounterTable | None = None,
+        on_failure: Callable[[BaseException], None] | None = None,
     ) -> None:
+        self._tasks = BackgroundTasks(on_failure)
         self._slots = slots
         self._claim_table = claim_table
         self._executor = executor
@@ -102,10 +105,10 @@ class TaskRunner:
         self.started += 1
         if needs_inputs(claim):
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
-            active.task = asyncio.create_task(self._load_inputs(active, commit))
+            active.task = self._tasks.start(self._load_inputs(active, commit))
         elif claim.crashes >= SUSPECT_CRASHES:
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
-            active.task = asyncio.create_task(self._run_suspect(active, commit))
+            active.task = self._tasks.start(self._run_suspect(active, commit))
         else:
             timed = claim.spec.timeout_ms or claim.name in self._timeouts_ms
             phase = ClaimPhase.WAITING if timed else ClaimPhase.RUNNING
@@ -135,7 +138,7 @@ class TaskRunner:
             active.waiting = False
             deadline_ns = self._deadline_ns(active.claim)
             self._slots.set_phase(active, ClaimPhase.RUNNING, deadline_ns=deadline_ns)
-        active.task = asyncio.create_task(self._run(active, commit))
+        active.task = self._tasks.start(self._run(active, commit))
 
     def release_immediately(self, claim: Claim, commit: Commit) -> None:
         """Give a claim back without running it, because it came while the child was draining."""

@@ -16,6 +16,8 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
+from coordq.background_tasks import BackgroundTasks
+
 _log: Final = logging.getLogger("coordq.worker")
 
 
@@ -73,7 +75,7 @@ class ThreadPool:
         elif self._live < self.limit + self._stuck:
             self._live += 1
             name = f"coordq-{self._live}"
-            threading.Thread(target=self._work, name=name, daemon=True).start()
+            BackgroundTasks.start_thread(self._work, name=name)
 
     def _abandon(self, job: _ThreadCall) -> None:
         job.future.cancel()

@@ -6,7 +6,6 @@ Only the end means something else: acknowledged, released for another try, or a 
 
 from __future__ import annotations
 
-import json
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
@@ -22,6 +21,7 @@ from coordq.client.prefetch_buffer import UNREADABLE, read_messages
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import CoordqError
+from coordq.json_fields import read_json
 from coordq.runtime.listeners.dispatcher import MessageDispatcher
 from coordq.runtime.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.runtime.listeners.shard_consumer import ShardConsumer
@@ -245,7 +245,7 @@ class MessageConsumer:
         """Reply with the handler's result, or with the error if it failed for good."""
         try:
             if outcome.kind == "succeeded":
-                await self._engine.run(one.reply(json.loads(outcome.body), "last"))
+                await self._engine.run(one.reply(read_json(outcome.body), "last"))
             elif outcome.kind == "failed":
                 error = {"code": "failed", "message": _reason(outcome)}
                 await self._engine.run(one.reply(error, "error"))
@@ -292,7 +292,7 @@ def _is_system_turn(message: Message) -> bool:
 def _reason(outcome: TaskOutcome) -> str:
     """The reason of an outcome on one line: `<reason>: <type>: <message>`."""
     try:
-        error: Mapping[str, Any] = json.loads(outcome.body)
+        error: Mapping[str, Any] = read_json(outcome.body)
         summary = f"{error['reason']}: {error['type']}: {error['message']}"
     except (ValueError, KeyError, TypeError):
         summary = outcome.kind

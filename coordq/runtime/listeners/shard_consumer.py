@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import count
 from typing import Final
 from uuid import uuid4
@@ -102,8 +103,8 @@ class ShardConsumer:
     async def start(self) -> None:
         """Start to receive."""
         self._connection = await self._engine.dedicated(self.shard)
-        self._tasks.start(self._work(self._connection))
-        self._tasks.start(self._extend_visibility())
+        self._tasks.keep_running(partial(self._work, self._connection))
+        self._tasks.keep_running(self._extend_visibility)
         await self._wakeup_waiter.open()
 
     def drain(self) -> None:

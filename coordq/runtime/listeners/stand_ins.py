@@ -58,7 +58,7 @@ class StandInTracker:
     def start(self) -> None:
         """Start to follow changes."""
         if self._mailboxes:
-            self._tasks.start(self._watch())
+            self._tasks.keep_running(self._watch)
 
     async def close(self) -> None:
         """Stop to follow changes."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 from coordq import clock
@@ -71,7 +72,9 @@ class WakeupWaiter:
         """Wait for the consumer's own groups, and for these mailboxes of others."""
         self.stop()
         if self._connection is not None:
-            self._tasks.start(self._watch(self._connection, (*self._names, *others)))
+            self._tasks.keep_running(
+                partial(self._watch, self._connection, (*self._names, *others))
+            )
 
     def stop(self) -> None:
         """Stop to wait: a wake-up that came now would be lost."""

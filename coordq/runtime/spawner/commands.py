@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.errors import Conflict, CoordqError, FleetNotFound, InvalidOption
 from coordq.fleet.fleet_file import WORKERS_MAX
 from coordq.number_validation import is_whole
@@ -56,7 +57,7 @@ class CommandHandler:
         self._changes = changes
         self._end = end
         self._known: deque[str] = deque(maxlen=KNOWN_MAX)
-        self._running: dict[str, asyncio.Task[None]] = {}
+        self._running: dict[str, asyncio.Future[None]] = {}
         """By group: the operation that changes it."""
         self._closed = False
 
@@ -118,7 +119,7 @@ class CommandHandler:
         self, group: WorkerGroup, operation: str, work: Awaitable[None]
     ) -> None:
         """Run an operation on a group. No other command may disturb it, except one to drain it."""
-        task = asyncio.ensure_future(work)
+        task = BackgroundTasks.start_awaited(work)
         self._running[group.name] = task
         group.operation = operation
         self._changes.notify()

@@ -42,6 +42,7 @@ class Spawner:
         self._started_ms = clock.now_ms()
         self._instance = secrets.token_hex(8)
         self._changes = ChangeNotifier()
+        self._failed = False
         self._loops = BackgroundTasks(self._on_failure)
         drain_s = max(spec.drain_s for spec in specs) + STOP_S + LATE_S
         self._shutdown = Shutdown(drain_timeout_s=drain_s, on_stage=self._enter_stage)
@@ -73,7 +74,7 @@ class Spawner:
         self._shutdown.watch_signals()
         self._loops.start(self._redis.keep_registered())
         self._loops.start(self._publish_changes())
-        self._loops.start(self._watch())
+        self._loops.keep_running(self._watch)
         self._loops.start(
             remote_commands.listen(engine, 0, worker=inbox_name(name), handle=self._commands.handle)
         )
@@ -87,6 +88,7 @@ class Spawner:
     def _on_failure(self, error: BaseException) -> None:
         """End the fleet in good order when one of the loops fails, rather than go on without it."""
         _log.critical("the spawner failed", exc_info=error)
+        self._failed = True
         self._shutdown.advance(ShutdownStage.DRAINING, "the spawner failed")
 
     # -- loops ---------------------------------------------------------------------------------
@@ -178,7 +180,7 @@ class Spawner:
         await self._redis.background.wait(LAST_CALLS_S)
         await self._loops.close()
         await self._redis.unregister()
-        broken = any(group.gave_up for group in self._groups.values())
+        broken = self._failed or any(group.gave_up for group in self._groups.values())
         _log.info("ended")
         return 1 if broken or self._shutdown.stage is ShutdownStage.KILLED else 0
 

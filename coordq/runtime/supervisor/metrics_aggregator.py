@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any, ClassVar, Final
 
 from coordq import clock
@@ -11,6 +10,7 @@ from coordq.engine import keys
 from coordq.errors import UnrecognizedData
 from coordq.fleet.leader_reports import set_leader_report
 from coordq.fleet.metrics import COUNTERS, RateMeter
+from coordq.json_fields import read_json
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.queue import read_queue
@@ -78,7 +78,7 @@ async def _worker_infos(term: LeadershipTerm) -> dict[str, dict[str, Any]]:
 def _read(text: bytes | None) -> dict[str, Any] | None:
     """A worker's info; None if it has gone, or is invalid."""
     try:
-        info = None if text is None else json.loads(text)
+        info = None if text is None else read_json(text)
     except ValueError:
         return None
     return info if isinstance(info, dict) else None

@@ -84,6 +84,7 @@ class ChildPool:
         engine: AsyncEngine,
         on_message: Callable[[ChildProcess, Message], None],
         on_change: Callable[[], None],
+        on_failure: Callable[[BaseException], None] | None = None,
     ) -> None:
         self._settings = settings
         self._worker = worker
@@ -93,8 +94,8 @@ class ChildPool:
         self._generation = 0
         self._deaths = [0] * settings.processes
         self._confirmed = [0] * engine.shards
-        self._background = BackgroundTasks()
-        self._restarts = BackgroundTasks()
+        self._background = BackgroundTasks(on_failure)
+        self._restarts = BackgroundTasks(on_failure)
         self.children: list[ChildProcess] = []
         self._end: Callable[[ChildProcess], None] | None = None
         """How children are ended, once the pool is closing."""

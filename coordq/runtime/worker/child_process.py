@@ -8,11 +8,11 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 from enum import StrEnum
 from typing import Any
 
 from coordq import clock, settings
+from coordq.background_tasks import BackgroundTasks
 from coordq.runtime.worker.ipc import IPCConnection, Message
 from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.shared_claim_table import (
@@ -205,7 +205,7 @@ async def _wait_in_thread(process: subprocess.Popen[bytes]) -> None:
         process.wait()
         loop.call_soon_threadsafe(ended.set)
 
-    threading.Thread(target=wait, daemon=True).start()
+    BackgroundTasks.start_thread(wait)
     await ended.wait()
 
 

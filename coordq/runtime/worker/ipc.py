@@ -30,6 +30,8 @@ import socket
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
+from coordq.json_fields import read_json
+
 LINE_MAX: Final = 4 * 1024 * 1024
 """Bytes; enough for a child with thousands of task names."""
 
@@ -39,7 +41,7 @@ Message = dict[str, Any]
 def parse(line: bytes) -> Message | None:
     """The message in a line; None if it is no JSON object."""
     try:
-        message = json.loads(line)
+        message = read_json(line)
     except ValueError:
         return None
     return message if isinstance(message, dict) else None

@@ -41,7 +41,10 @@ async def listen(
             message = parse(reply[1])
             if message is None:
                 _log.warning("ignored a command that is not a JSON object: %.80r", reply[1])
-            else:
+                continue
+            try:
                 handle(message)
+            except Exception:  # noqa: BLE001 - one bad command must not end the process
+                _log.exception("ignored a command that failed: %.80r", reply[1])
     finally:
         await connection.close()

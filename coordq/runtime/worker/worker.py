@@ -52,6 +52,7 @@ class Worker:
         self._started_ms = clock.now_ms()
         self._ended = asyncio.Event()
         self._loops = BackgroundTasks(self._on_failure)
+        self._failed = False
         self._background = BackgroundTasks()
         self._shutdown = Shutdown(
             drain_timeout_s=settings.drain_timeout_s, on_stage=self._enter_stage
@@ -83,6 +84,7 @@ class Worker:
             engine=self._engine,
             on_message=self._on_message,
             on_change=self._on_change,
+            on_failure=self._on_failure,
         )
         self._heartbeat = Heartbeat(
             self._engine,
@@ -128,6 +130,7 @@ class Worker:
     def _on_failure(self, error: BaseException) -> None:
         """Stop the worker when one of its loops fails, rather than go on without it."""
         _log.critical("the parent failed", exc_info=error)
+        self._failed = True
         self._shutdown.advance(ShutdownStage.STOPPING, "the parent failed")
 
     async def _close(self) -> int:
@@ -137,7 +140,7 @@ class Worker:
         await self._registrar.unregister()
         await self._heartbeat.leave()
         failed = self._child_pool.failure and not self._child_pool.ever_served
-        code = 1 if failed or self._shutdown.stage is ShutdownStage.KILLED else 0
+        code = 1 if failed or self._failed or self._shutdown.stage is ShutdownStage.KILLED else 0
         done = self._child_pool.totals()
         _log.info("ended: %d succeeded, %d failed", done.succeeded, done.failed)
         return code

@@ -15,11 +15,11 @@ run. Mistakes raise InvalidFlow at once, which names the step.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.work.flow.builtin_names import APPROVAL, EXPAND, SIGNAL, SYNTHESIZE, TIMER
 from coordq.work.flow.compiler import FlowCompiler
@@ -173,7 +173,7 @@ class Flow(FlowMetadata, FlowBase):
             "key": step.key,
             "spec": each.template.spec_line,
             "delay_ms": each.delay_ms,
-            "args": json.loads(each.args),
+            "args": read_json(each.args),
             "into": into,
         }
         return StepGroup(self, (), over=step)

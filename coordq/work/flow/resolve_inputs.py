@@ -19,6 +19,7 @@ from collections.abc import Collection, Generator, Iterable, Mapping
 from typing import Any, Final
 
 from coordq.errors import InvalidArguments, TaskNotFound
+from coordq.json_fields import read_json
 from coordq.work.flow.result_refs import FROM, ParentOutcome, fill, ids_in, listed_ids
 from coordq.work.task import BY_LETTER, TaskState
 
@@ -42,7 +43,7 @@ def resolve(args: bytes) -> Plan:
     Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises
     InputNotFound, and InvalidArguments as `result_refs.open_all`.
     """
-    given = json.loads(args)
+    given = read_json(args)
     if not isinstance(given, dict) or FROM not in given:
         return args
     try:
@@ -95,7 +96,7 @@ def read_outcome(record: bytes) -> tuple[ParentOutcome, str]:
     try:
         life, spec, _, *rest = record.split(b"\n", 3)
         state = BY_LETTER[life[:1].decode()]
-        body: Any = json.loads(rest[0]) if rest and state.ended else None
+        body: Any = read_json(rest[0]) if rest and state.ended else None
     except (ValueError, KeyError, IndexError) as error:
         raise InvalidArguments(f"The record {record[:60]!r} was not written by coordq.") from error
     if state is TaskState.SUCCEEDED:

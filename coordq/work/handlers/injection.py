@@ -28,6 +28,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace, TracebackType
 from typing import Annotated, Any, Final, Literal
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.errors import InvalidAgent
 from coordq.work.handlers.context import Context
 
@@ -294,7 +295,7 @@ class DependencyContainer:
         if step.asynchronous:
             return await stack.enter_async_context(step.open(**given))
         manager = await self._in_thread(step.open, **given)
-        entered = asyncio.ensure_future(self._in_thread(manager.__enter__))
+        entered = BackgroundTasks.start_awaited(self._in_thread(manager.__enter__))
         stack.push_async_exit(functools.partial(self._exit_in_thread, manager, entered))
         return await asyncio.shield(entered)
 
@@ -359,7 +360,8 @@ class _WorkerScopedValue:
         self._name = name
         self._ready: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self._closing = asyncio.Event()
-        self._task = asyncio.create_task(self._hold_open(), name=f"coordq:dependency:{name}")
+        self._task = BackgroundTasks().start(self._hold_open())
+        self._task.set_name(f"coordq:dependency:{name}")
 
     @property
     def failed(self) -> bool:

@@ -8,14 +8,13 @@ such as `approval.1`, so a handler must wait for the same things in the same ord
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.control_exceptions import Suspended
 
@@ -39,11 +38,11 @@ _EMPTY: Final = SavedState()
 def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
     """Read the fields of HASH checkpoint:<id>. Raises ValueError when they are invalid."""
     came = {
-        name.removeprefix(WAIT): json.loads(text)
+        name.removeprefix(WAIT): read_json(text)
         for name, text in fields.items()
         if name.startswith(WAIT)
     }
-    return SavedState(json.loads(fields.get(STATE, b"null")), came)
+    return SavedState(read_json(fields.get(STATE, b"null")), came)
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:

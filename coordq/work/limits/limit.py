@@ -17,7 +17,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from coordq.errors import InvalidLimit
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
 from coordq.suggestions import did_you_mean
@@ -305,7 +305,7 @@ def read_limit(slot: str, text: bytes | None) -> Limit | None:
     if text is None:
         return None
     try:
-        given = json.loads(text.split(b" ", 8)[8])
+        given = read_json(text.split(b" ", 8)[8])
         for field in ("rate", "budget"):
             if field in given:
                 given[field] = tuple(given[field])

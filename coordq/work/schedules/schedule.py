@@ -12,7 +12,7 @@ from zlib import crc32
 from coordq.durations import parse_duration
 from coordq.errors import InvalidSchedule
 from coordq.ids import new_id
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number
 from coordq.suggestions import did_you_mean
@@ -130,7 +130,7 @@ def make_schedule(
     schedule = Schedule(
         name=name,
         task=check_name("task", task),
-        args=json.loads(dump_args(task, args)),
+        args=read_json(dump_args(task, args)),
         options=_options_to_json(task, dict(options or {})),
         every_ms=0 if every is None else _to_ms("every", every, least_s=SHORTEST_S),
         cron="" if cron is None else check_cron(cron),
@@ -147,7 +147,7 @@ def make_schedule(
 
 def read_schedule(name: str, text: bytes) -> Schedule:
     """Read what `to_text` wrote. Raises ValueError when coordq did not write it."""
-    unknown = json.loads(text)
+    unknown = read_json(text)
     if not isinstance(unknown, dict):
         raise ValueError("it is not a JSON object")  # noqa: TRY004 - one kind of error is enough
     fields = {key: unknown.pop(key, None) for key in Schedule.__slots__ if key != "name"}

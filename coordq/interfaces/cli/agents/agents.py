@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -21,6 +20,7 @@ from coordq.interfaces.views.agents import (
     recommendation_rows,
     stats_rows,
 )
+from coordq.json_fields import read_json
 from coordq.names import check_name
 
 if TYPE_CHECKING:
@@ -226,7 +226,7 @@ def _print_version(cli: GlobalOptions, agent: AgentView, change: str) -> None:
 
 def _parse_persona(text: str) -> Any:
     try:
-        return json.loads(text)
+        return read_json(text)
     except ValueError as error:
         raise click.UsageError(
             f"--persona starts with a brace, but is not valid JSON: {error}."

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from coordq import settings
+from coordq.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, InvalidInput
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import INTERRUPTED
@@ -178,9 +179,7 @@ def _watch_dashboard(worker: Process, supervisor: Process, client: Client) -> No
 
 
 def _relay_in_thread(process: Process, print_line: PrintLine) -> Thread:
-    thread = Thread(target=_relay, args=(process, print_line), daemon=True)
-    thread.start()
-    return thread
+    return BackgroundTasks.start_thread(_relay, process, print_line)
 
 
 def _relay(process: Process, print_line: PrintLine) -> None:

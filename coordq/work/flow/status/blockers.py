@@ -7,7 +7,6 @@ reads what is known about its ready and suspended tasks.
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -15,6 +14,7 @@ from typing import Any, Final
 
 from coordq.engine.call import Argument, Call
 from coordq.ids import shard_of
+from coordq.json_fields import read_json
 from coordq.wording import join_names
 from coordq.work.flow.status.view import FlowView, StepView
 from coordq.work.task import TaskState
@@ -69,7 +69,7 @@ def describe_wait(view: FlowView, step: StepView, fields: Mapping[str, bytes]) -
 
 def _wait(fields: Mapping[str, bytes]) -> dict[str, Any]:
     try:
-        wait = json.loads(fields.get("wait", b"{}"))
+        wait = read_json(fields.get("wait", b"{}"))
     except ValueError:
         return {}
     return wait if isinstance(wait, dict) else {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -10,6 +9,7 @@ from typing import Any, Final
 from coordq.engine.call import Call
 from coordq.errors import FlowNotFound
 from coordq.ids import shard_of
+from coordq.json_fields import read_json
 from coordq.work.flow.status.view import EdgeView, FlowView, StepView, read_flow, read_step
 
 PAGE_MAX: Final = 500
@@ -48,7 +48,7 @@ def notify_on_completion(ids: Sequence[str], mailbox: str) -> Call[list[str | No
 def read_completion(entry: bytes) -> tuple[str, str]:
     """Read an entry of a mailbox: the id of a flow, and the state in which it ended."""
     flow_id, _, facts = entry.partition(b"\n")
-    return flow_id.decode(), json.loads(facts)["state"]
+    return flow_id.decode(), read_json(facts)["state"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
         pages, *rest = reply
         if not rest:
             return FlowGraphPage((), (), pages)
-        graph = json.loads(rest[0])
+        graph = read_json(rest[0])
         records = zip(rest[1::3], rest[2::3], rest[3::3], strict=True)
         steps = tuple(
             read_step(row, life, spec, outcome)

@@ -6,7 +6,6 @@ and only on request.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -14,7 +13,7 @@ from typing import Any, ClassVar, Final
 
 from coordq.errors import UnrecognizedData
 from coordq.ids import created_ms
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.work.flow.builtin_names import EXPAND
 from coordq.work.task import BY_LETTER, TaskState
 
@@ -218,7 +217,7 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
             ended_ms=int(texts.get("ended", 0)),
             progressed_ms=int(texts.get("moved", 0)),
             ttl_s=int(texts.get("ttl_s", 0)),
-            about=json.loads(texts.get("about") or b"{}"),
+            about=read_json(texts.get("about") or b"{}"),
             stuck_reason=_read_blocker(texts),
             total=int(texts.get("total", 0)),
             left=int(texts.get("left", 0)),
@@ -250,7 +249,7 @@ def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
         state = BY_LETTER[fields[0][0]]
         started = len(fields) >= _FULL_LENGTH
         flags = fields[7] if started else ""
-        value = json.loads(outcome) if outcome else None
+        value = read_json(outcome) if outcome else None
         return replace(
             step,
             state=SKIPPED if state is TaskState.CANCELLED and "o" in flags else state.value,

@@ -1,0 +1,42 @@
+"""Tests that background work is started in one place, and stored JSON is parsed in one."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+PACKAGE = Path(__file__).parents[2] / "coordq"
+
+
+def files_with(pattern: str) -> set[str]:
+    return {
+        str(path.relative_to(PACKAGE))
+        for path in PACKAGE.rglob("*.py")
+        if re.search(pattern, path.read_text())
+    }
+
+
+def test_only_background_tasks_starts_tasks_and_threads() -> None:
+    """A task that is started elsewhere can fail unnoticed. A TaskGroup raises its tasks' errors."""
+    starts = (
+        r"(?<!group\.)\bcreate_task\b|\bensure_future\b|asyncio\.Task\(|\b(Thread|Timer)\("
+        r"|\((threading\.)?Thread\):|\bstart_new_thread\b"
+    )
+    imports_no_coordq = {"engine/embedded_watchdog.py"}
+
+    assert files_with(starts) - imports_no_coordq == {"background_tasks.py"}
+
+
+def test_only_read_json_parses_stored_json() -> None:
+    """`json.loads` raises RecursionError, which no `except ValueError` catches."""
+    read_nothing_stored = {
+        "interfaces/cli/task_arguments.py",
+        "runtime/executor/isolated_main.py",
+        "runtime/executor/isolated_process.py",
+        "similarity/word_vectors.py",
+        "work/flow/file/text.py",
+        "work/handlers/type_codec.py",
+        "work/payload.py",
+    }
+
+    assert files_with(r"\bjson\.loads?\b") - read_nothing_stored == {"json_fields.py"}
