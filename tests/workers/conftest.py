@@ -12,7 +12,8 @@ import pytest
 from coordq import Context
 from coordq.ids import new_id
 from coordq.progress import Progress
-from coordq.runtime.executor.loader import APP, builtin_workers, load
+from coordq.runtime.executor.import_paths import APP
+from coordq.runtime.executor.loader import builtin_workers, load
 from coordq.work.claim import Claim
 from coordq.work.spec import TaskSpec
 

@@ -1,10 +1,8 @@
 """Turns targets (a file, a folder, a module, `place:object`) into agents.
 
-Files and folders are loaded *by path, into a private package* named after the folder's path, never
-through `sys.path`. So a user's `redis.py` is not what `import redis` finds, two folders may both
-have an `echo.py`, `from ._shared import x` works inside a folder, and a process that was spawned,
-not forked, gives every module the same name as its parent did. Module targets are ordinary imports,
-with the current directory importable, as for `python -m`.
+Targets are imported as `python -m` would: the current folder is importable, and a file has the name
+by which its application imports it (`import_paths.py`). Still, a user's `redis.py` is not what
+`import redis` finds, two folders may both have an `echo.py`, and `from ._shared import x` works.
 
 What cannot be loaded raises an InvalidAgent that names file, line and cause, and leaves nothing
 behind: no module, no agent, no entry on `sys.path`.
@@ -12,21 +10,20 @@ behind: no module, no agent, no entry on `sys.path`.
 
 from __future__ import annotations
 
-import hashlib
 import importlib
 import os
 import sys
 import traceback
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import module_from_spec, spec_from_file_location
+from importlib.machinery import PathFinder
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import coordq
 from coordq.errors import InvalidAgent, ScriptMissing
+from coordq.runtime.executor.import_paths import APP, add_to_path, import_root, module_name
 from coordq.work.handlers.agent import Agent
 
 if TYPE_CHECKING:
@@ -34,9 +31,6 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     from coordq.work.handlers.handler import Handler
-
-APP: Final = "_coordq_app_"
-"""The prefix of the names of private packages; a digest of the folder's path follows."""
 
 WATCHED_MAX: Final = 5000
 FOLDERS_MAX: Final = 2000
@@ -62,10 +56,27 @@ class _Target:
 
     @property
     def folder(self) -> Path | None:
-        """The folder that is loaded as a private package; None for a module."""
+        """The folder of its files; None for a module."""
         if self.path is None:
             return None
         return self.path if self.path.is_dir() else self.path.parent
+
+    @property
+    def root(self) -> Path | None:
+        """The folder of the application around a file or folder, if there is one."""
+        folder = self.folder
+        # The name `workers` is left to the user's own folder.
+        return None if folder is None or folder in _builtin_places() else import_root(folder)
+
+    @property
+    def files(self) -> list[Path]:
+        """The files to import, in order; none for a module."""
+        if self.path is None:
+            return []
+        if not self.path.is_dir():
+            return [self.path]
+        alone = sorted(file for file in self.path.glob("*.py") if _stands_alone(file))
+        return [*self.path.glob("__init__.py"), *alone]
 
 
 def load(targets: Sequence[str]) -> Loaded:
@@ -82,11 +93,12 @@ def load(targets: Sequence[str]) -> Loaded:
     if not targets:
         raise InvalidAgent("nothing to load: name a file, a folder or a module.", target="")
     modules, path = set(sys.modules), list(sys.path)
+    parsed = [_parse(text) for text in targets]
     try:
-        parsed = [_parse(text) for text in targets]
+        _extend_path(parsed)
         agents = _distinct([agent for target in parsed for agent in _agents_of(target)])
     except BaseException:
-        _forget(modules)
+        _forget(modules, parsed)
         sys.path[:] = path
         raise
     return Loaded(agents, source_files(targets))
@@ -112,16 +124,30 @@ def source_files(targets: Sequence[str]) -> list[Path]:
     return list(files)
 
 
+def application_folders(targets: Sequence[str]) -> list[str]:
+    """The folders of the applications around the targets, from which those may import."""
+    roots = []
+    for text in targets:
+        with suppress(InvalidAgent):
+            roots.append(_parse(text).root)
+    return [str(root) for root in dict.fromkeys(roots) if root]
+
+
 def builtin_workers() -> Path:
     """The folder of the agents that come with coordq: in the wheel, or beside a checkout.
 
     Raises ScriptMissing if there is none, because the installation is incomplete.
     """
-    package = Path(coordq.__path__[0]).resolve()
-    for folder in (package / "workers", package.parent / "workers"):
+    for folder in _builtin_places():
         if (folder / "echo.py").is_file():
             return folder
-    raise ScriptMissing(f"workers/ is not in {package}: install coordq again.", place=str(package))
+    package = coordq.__path__[0]
+    raise ScriptMissing(f"workers/ is not in {package}: install coordq again.", place=package)
+
+
+def _builtin_places() -> tuple[Path, Path]:
+    package = Path(coordq.__path__[0]).resolve()
+    return package / "workers", package.parent / "workers"
 
 
 # Targets
@@ -169,8 +195,15 @@ def _refusal(text: str, cause: str) -> InvalidAgent:
 # Importing
 
 
-def _agents_of(target: _Target) -> list[Agent]:
+def _extend_path(targets: Sequence[_Target]) -> None:
     importlib.invalidate_caches()  # the finder's listing may miss a file written a moment ago
+    files = [file for target in targets for file in target.files]
+    for root in (Path.cwd(), *(target.root for target in targets)):
+        if root is not None:
+            add_to_path(root, files)
+
+
+def _agents_of(target: _Target) -> list[Agent]:
     modules = list(_modules(target))
     agents = [one for module in modules for one in _agents_in(module)]
     if target.attribute:
@@ -196,9 +229,14 @@ def _source_of(handler: Handler, target: _Target) -> str:
     module = sys.modules.get(handler.fn.__module__)
     if module is None or not any(one is handler.agent for one in _agents_in(module)):
         return str(target.path) if target.path else target.text
-    if module.__name__.startswith(APP):
+    if module.__name__.startswith(APP) or _is_in(module, target.folder):
         return str(module.__file__)
     return module.__name__
+
+
+def _is_in(module: ModuleType, folder: Path | None) -> bool:
+    file = getattr(module, "__file__", None)
+    return isinstance(file, str) and Path(file).parent == folder
 
 
 def _named(target: _Target, module: ModuleType) -> Agent:
@@ -214,18 +252,9 @@ def _named(target: _Target, module: ModuleType) -> Agent:
 def _modules(target: _Target) -> Iterator[ModuleType]:
     if target.path is None:
         yield _import_module(target)
-        return
-    folder = target.folder
-    assert folder is not None
-    package = _package(target.text, folder)
-    if target.path.is_dir() or target.path.name == "__init__.py":
-        yield package
-    if target.path.is_dir():
-        files = sorted(file for file in folder.glob("*.py") if _stands_alone(file))
-    else:
-        files = [target.path] if target.path.name != "__init__.py" else []
-    for file in files:
-        yield _import_file(target.text, package, file)
+    root = target.root
+    for file in target.files:
+        yield _import_file(target.text, file, root)
 
 
 def _stands_alone(file: Path) -> bool:
@@ -236,35 +265,15 @@ def _stands_alone(file: Path) -> bool:
     return stem not in {"conftest", "setup"} and file.is_file()
 
 
-def _package(text: str, folder: Path) -> ModuleType:
-    """The private package of a folder, with the folder as its only search path."""
-    name = APP + hashlib.sha256(os.fsencode(folder)).hexdigest()[:12]
-    if name in sys.modules:
-        return sys.modules[name]
-    init = folder / "__init__.py"
-    spec: ModuleSpec | None = ModuleSpec(name, None, is_package=True)
-    if init.is_file():
-        spec = spec_from_file_location(name, init, submodule_search_locations=[])
-    assert spec is not None
-    spec.submodule_search_locations = [str(folder)]
-    module = sys.modules[name] = module_from_spec(spec)
-    if spec.loader is not None and init.is_file():
-        with _explained(text, folder):
-            spec.loader.exec_module(module)
-    return module
-
-
-def _import_file(text: str, package: ModuleType, file: Path) -> ModuleType:
+def _import_file(text: str, file: Path, root: Path | None) -> ModuleType:
     if "." in file.stem:
         raise _refusal(text, f"the name {file.name!r} has a dot in it; rename the file")
     with _explained(text, file.parent):
-        return importlib.import_module(f"{package.__name__}.{file.stem}")
+        return importlib.import_module(module_name(file, root))
 
 
 def _import_module(target: _Target) -> ModuleType:
     here = str(Path.cwd())
-    if here not in sys.path and "" not in sys.path:
-        sys.path.insert(0, here)
     place = _module_place(target.module)
     if place is None and target.module.partition(".")[0] not in sys.modules:
         raise _refusal(target.text, f"there is no file, folder or module of this name in {here}")
@@ -272,10 +281,12 @@ def _import_module(target: _Target) -> ModuleType:
         return importlib.import_module(target.module)
 
 
-def _forget(before: set[str]) -> None:
-    """Drop the private modules imported since `before`, so that a retry starts anew."""
-    for name in [name for name in sys.modules if name not in before and name.startswith(APP)]:
-        del sys.modules[name]
+def _forget(before: set[str], targets: Sequence[_Target]) -> None:
+    """Drop the targets' modules imported since `before`, so that a retry starts anew."""
+    folders = {target.folder for target in targets}
+    for name in sys.modules.keys() - before:
+        if name.startswith(APP) or any(_is_in(sys.modules[name], one) for one in folders):
+            del sys.modules[name]
 
 
 # Explaining errors

@@ -1,4 +1,4 @@
-"""Notices changes in the source files of the targets."""
+"""Notices changes in the source files of the targets, and of the application around them."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ Snapshot = dict[str, tuple[int, int]]
 
 def snapshot(targets: Sequence[str]) -> Snapshot:
     """Modification time and size of every source file."""
-    from coordq.runtime.executor.loader import source_files
+    from coordq.runtime.executor.loader import application_folders, source_files
 
     seen: Snapshot = {}
-    for file in source_files(targets):
+    for file in source_files([*targets, *application_folders(targets)]):
         try:
             facts = file.stat()
         except OSError:

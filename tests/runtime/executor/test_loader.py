@@ -10,7 +10,8 @@ import pytest
 
 from coordq.errors import InvalidAgent
 from coordq.runtime.executor import loader
-from coordq.runtime.executor.loader import APP, Loaded, builtin_workers, load, source_files
+from coordq.runtime.executor.import_paths import APP
+from coordq.runtime.executor.loader import Loaded, builtin_workers, load, source_files
 
 ECHO = """
 from coordq import Agent
