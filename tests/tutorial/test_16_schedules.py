@@ -1,7 +1,7 @@
 """Chapter 16. Schedules.
 
 A schedule enqueues a task periodically. `coordq supervisor` runs the schedules, as Celery beat
-does.
+does. Add one as below, or declare it beside the task: `@agent.task(schedule="0 9 * * *")`.
 """
 
 from __future__ import annotations
@@ -69,15 +69,16 @@ def test_cron_uses_a_time_zone(client: Client) -> None:
 
 
 def test_adding_the_same_schedule_again_changes_nothing(client: Client) -> None:
-    """Every deployment can add its schedules. Changing one needs `replace=True`."""
+    """Every deployment can add its schedules. A changed one replaces the old one by default."""
     client.schedules.add("daily", "vacuum", {"table": "users"}, cron="@daily")
 
     assert client.schedules.add("daily", "vacuum", {"table": "users"}, cron="@daily").change == (
         "unchanged"
     )
     with pytest.raises(Conflict, match="differs in cron"):
-        client.schedules.add("daily", "vacuum", {"table": "users"}, cron="@hourly")
-    client.schedules.add("daily", "vacuum", {"table": "users"}, cron="@hourly", replace=True)
+        client.schedules.add("daily", "vacuum", {"table": "users"}, cron="@hourly", replace=False)
+    changed = client.schedules.add("daily", "vacuum", {"table": "users"}, cron="@hourly")
+    assert changed.change == "replaced"
 
 
 def test_a_schedule_takes_task_options(client: Client) -> None:

@@ -8,6 +8,7 @@ from coordq.client.operations import schedules as plans
 from coordq.client.operations.run_operation import run_operation
 from coordq.engine.call import Call
 from coordq.work.schedules import store
+from coordq.work.schedules.declared import build_schedule
 from coordq.work.schedules.occurrences import next_occurrence
 from coordq.work.schedules.store import FireResult, ScheduleView
 from tests.work.shard_client import ShardClient
@@ -28,7 +29,7 @@ class ScheduleClient:
         replace = given.pop("replace", False)
         if "every" not in given and "cron" not in given:
             given["every"] = 3600
-        made = plans.make(name, task, args, given)
+        made = build_schedule(name, task, args, given)
         return run_operation(
             self.shard.engine, plans.add(1, made, paused=paused, may_replace=replace)
         )

@@ -2,34 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from coordq.client.operations.operation import Operation
 from coordq.errors import Conflict, InvalidSchedule, ScheduleNotFound, UnrecognizedData
+from coordq.fleet.election import get_leader
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.work.enqueue import EnqueueResult
 from coordq.work.schedules import occurrences, store
-from coordq.work.schedules import schedule as schedule_definition
 from coordq.work.schedules.schedule import Schedule
 from coordq.work.schedules.store import FireResult, SchedulePage, ScheduleView
 
 TIMING: Final = ("every_ms", "start_ms")
 SHOWN_MAX: Final = 10_000
-
-
-def make(name: str, task: str, args: Mapping[str, Any] | None, given: dict[str, Any]) -> Schedule:
-    """Builds a schedule from its own options and those of coordq.TaskOptions.
-
-    Raises InvalidSchedule, InvalidName, InvalidOption, InvalidArguments, PayloadTooLarge.
-    """
-    own = ("every", "cron", "tz", "overlap", "missed", "start", "end", "jitter")
-    timing = {key: given.pop(key) for key in own if key in given}
-    return schedule_definition.make_schedule(name, task, args, options=given, **timing)
+OVERDUE_MS: Final = 10_000
+NO_SUPERVISOR: Final = (
+    "No supervisor is running, so no schedule fires. Start one with `coordq supervisor`."
+)
 
 
 def _read_schedule(shards: int, name: str) -> Operation[tuple[SchedulePage, ScheduleView | None]]:
@@ -40,8 +33,29 @@ def _read_schedule(shards: int, name: str) -> Operation[tuple[SchedulePage, Sche
 
 def get(shards: int, name: str) -> Operation[ScheduleView]:
     """Reads one schedule. Raises ScheduleNotFound, UnrecognizedData."""
-    _, view = yield from _known(shards, name)
-    return view
+    seen, _ = yield from _known(shards, name)
+    return (yield from _with_warnings(seen))[0]
+
+
+def _with_warnings(page: SchedulePage) -> Operation[list[ScheduleView]]:
+    """Returns the schedules of a page; active ones that do not fire say so."""
+    if all(view.state != "active" for view in page.schedules):
+        return list(page.schedules)
+    leader = (yield get_leader()).leader
+
+    def warning(view: ScheduleView) -> str:
+        if view.state != "active":
+            return ""
+        if leader is None:
+            return NO_SUPERVISOR
+        if page.now_ms - (view.next_ms or 0) < OVERDUE_MS:
+            return ""
+        return (
+            f"Schedule {view.name!r} is overdue: its queue is full, the fleet is read-only, or "
+            "the supervisor is behind. See `coordq stats` and `coordq fleet status`."
+        )
+
+    return [replace(view, warning=warning(view)) for view in page.schedules]
 
 
 def _known(shards: int, name: str) -> Operation[tuple[SchedulePage, ScheduleView]]:
@@ -66,16 +80,19 @@ def list_schedules(shards: int) -> Operation[list[ScheduleView]]:
         offset = 0
         while True:
             page: SchedulePage = yield store.list_schedules(shard, offset=offset)
-            found += page.schedules
+            found += yield from _with_warnings(page)
             offset += len(page.schedules)
             if len(page.schedules) < store.PAGE:
                 break
     return sorted(found, key=lambda view: view.name)
 
 
-def add(shards: int, made: Schedule, *, paused: bool, may_replace: bool) -> Operation[ScheduleView]:
+def add(
+    shards: int, made: Schedule, *, paused: bool, may_replace: bool | None
+) -> Operation[ScheduleView]:
     """Adds a schedule. The same one again changes nothing; another one needs `may_replace`.
 
+    may_replace: None allows it if both are schedules of the same task.
     Raises Conflict, InvalidSchedule.
     """
     shard = store.shard_of_schedule(made.name, shards)
@@ -83,8 +100,9 @@ def add(shards: int, made: Schedule, *, paused: bool, may_replace: bool) -> Oper
         seen, old = yield from _read_schedule(shards, made.name)
         readable = None if old is None or old.problem else old
         if readable is not None and readable.schedule.to_text() == made.to_text():
-            return replace(readable, change="unchanged")
-        if old is not None and not may_replace:
+            return replace((yield from _with_warnings(seen))[0], change="unchanged")
+        same_task = readable is not None and readable.schedule.task == made.task
+        if old is not None and not (same_task if may_replace is None else may_replace):
             raise _taken(made, old)
         if old is not None and readable is None:
             yield store.delete_schedule(shard, made.name)
@@ -144,7 +162,7 @@ def pause(shards: int, name: str, *, paused: bool) -> Operation[ScheduleView]:
     while True:
         seen, view = yield from _known(shards, name)
         if view.paused == paused:
-            return view
+            return (yield from _with_warnings(seen))[0]
         next_ms = occurrences.next_occurrence(
             view.schedule, anchor_ms=view.anchor_ms, after_ms=seen.now_ms
         )

@@ -4,15 +4,22 @@
 from __future__ import annotations
 
 import builtins
+import logging
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordq.client.operations import schedules
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.tasks import TaskHandle, TasksAPI
 from coordq.engine.sync_engine import Engine
+from coordq.work.schedules.declared import build_schedule
 from coordq.work.schedules.store import ScheduleView
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.task_function import TaskFunction
+
+_log = logging.getLogger("coordq.schedules")
 
 
 class SchedulesAPI(APIBase):
@@ -25,29 +32,36 @@ class SchedulesAPI(APIBase):
     def add(
         self,
         name: str,
-        task: str,
+        task: str | TaskFunction[..., Any],
         args: Mapping[str, Any] | None = None,
         /,
         *,
         paused: bool = False,
-        replace: bool = False,
+        replace: bool | None = None,
         **options: Any,
     ) -> ScheduleView:
         """Adds a schedule. Adding the same one again changes nothing.
 
+        Logs a warning if no supervisor runs to fire it.
+
+        task: a name, or a task function, which checks `args` and brings its queue and options.
         every, cron: when it runs: an interval in seconds or as a timedelta, or five cron fields.
         tz: time zone of cron. Default: "UTC".
         overlap: skip, queue or cancel-oldest, when the last task has not ended.
         missed: skip, one or all, of the runs that no supervisor was there for.
         start, end, jitter: when it begins and ends, and a random delay.
         paused: it waits for `resume`.
-        replace: it may replace another schedule of this name, whose history it keeps.
+        replace: whether it replaces another schedule of this name, whose history it keeps.
+            Default: only one of the same task.
         Other options are those of coordq.TaskOptions, for each task.
 
         Raises InvalidSchedule and other InvalidInput, Conflict, RedisFull, RedisUnreachable.
         """
-        schedule = schedules.make(name, task, args, options)
-        return self._run(schedules.add(self._shards, schedule, paused=paused, may_replace=replace))
+        schedule = build_schedule(name, task, args, options)
+        view = self._run(schedules.add(self._shards, schedule, paused=paused, may_replace=replace))
+        if view.warning:
+            _log.warning("schedule %s is %s. %s", name, view.change, view.warning)
+        return view
 
     def list(self) -> builtins.list[ScheduleView]:
         """Returns all schedules, by name."""

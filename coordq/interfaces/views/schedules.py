@@ -85,6 +85,7 @@ def schedule_fields(view: ScheduleView, next_runs: Sequence[datetime]) -> Fields
         ("added", format_time(view.added_ms)),
     ]
     optional = {
+        "declared by": schedule.declared_by,
         "cron": schedule.cron,
         "options": one_line(json_text(schedule.options)) if schedule.options else "",
         "start": _local_time(view, schedule.start_ms),

@@ -50,6 +50,7 @@ from coordq.runtime.worker.settings import CLAIMANTS, WorkerSettings
 from coordq.runtime.worker.shared_claim_table import CounterField, SharedClaimTable
 from coordq.work.handlers.agent import Agent
 from coordq.work.heartbeat import release
+from coordq.work.schedules.declared import declared_schedules
 
 ORPHAN_S: Final = 0.7
 """How long a child whose parent has died waits for its cancelled handlers."""
@@ -103,6 +104,7 @@ class ChildMain:
             name=f"coordq:{self._name}",
         )
         try:
+            self._schedules = declared_schedules(self._agents)
             await self._set_up(self._engine)
         except Exception as error:  # noqa: BLE001 - raised by a hook or type hint of the user's
             self._parent.send({"event": "broken", "message": f"{type(error).__name__}: {error}"})
@@ -190,7 +192,13 @@ class ChildMain:
         ]
         profiles = [agent.metadata.to_json() for agent in self._agents]
         queues = [name for name, _ in self._queues]
-        return {"event": "ready", "agents": agents, "profiles": profiles, "queues": queues}
+        return {
+            "event": "ready",
+            "agents": agents,
+            "profiles": profiles,
+            "queues": queues,
+            "schedules": self._schedules,
+        }
 
     # -- messages from the parent --------------------------------------------------------------
 

@@ -14,7 +14,7 @@ end has lost its parent: it gives its claims back and exits.
 
 | from the child | means |
 | --- | --- |
-| `{"event": "ready", "agents": [...], "profiles": [...], "queues": [...]}` | targets are loaded |
+| `{"event": "ready", "agents": [...], ...}` | targets are loaded: profiles, queues, schedules |
 | `{"event": "broken", "message": ...}` | they cannot be loaded; it exits |
 | `{"event": "pong", "id": ...}` | the answer to a ping |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |

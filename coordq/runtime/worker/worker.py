@@ -29,6 +29,7 @@ from coordq.runtime.worker.child_pool import ChildPool
 from coordq.runtime.worker.child_process import ChildPhase, ChildProcess
 from coordq.runtime.worker.heartbeat import Heartbeat
 from coordq.runtime.worker.ipc import Message
+from coordq.runtime.worker.schedule_registrar import ScheduleRegistrar
 from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.shutdown import Shutdown, ShutdownStage
 from coordq.runtime.worker.spawner_link import SpawnerLink
@@ -66,6 +67,7 @@ class Worker:
         self._child_pool: ChildPool
         self._heartbeat: Heartbeat
         self._registrar: AgentRegistrar
+        self._schedules: ScheduleRegistrar
 
     async def run(self) -> int:
         """Work until told to stop, or until a burst is done; returns the exit code."""
@@ -96,6 +98,9 @@ class Worker:
         self._registrar = AgentRegistrar(
             self._engine, worker=self._name, incarnation=lambda: self._heartbeat.incarnation
         )
+        self._schedules = ScheduleRegistrar(
+            self._engine, incarnation=lambda: self._heartbeat.incarnation
+        )
         await self._health.start(settings.health_host, settings.health_port, log=_log)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
         self._engine.redis_timeout_s = REDIS_TIMEOUT_S
@@ -121,6 +126,7 @@ class Worker:
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
         self._loops.start(self._registrar.run())
+        self._loops.start(self._schedules.run())
         detector = StallDetector(settings, child_pool=self._child_pool, on_stall=self._record_stall)
         self._loops.start(detector.run())
         if settings.reload:
@@ -137,6 +143,7 @@ class Worker:
         await self._child_pool.wait_until_released(LAST_CALLS_S)
         await self._loops.close()
         await self._health.close()
+        await self._schedules.flush()
         await self._registrar.unregister()
         await self._heartbeat.leave()
         failed = self._child_pool.failure and not self._child_pool.ever_served
@@ -179,6 +186,7 @@ class Worker:
                 self._log_agents(child)
                 both = zip(message["agents"], message["profiles"], strict=True)
                 self._registrar.update(agent | profile for agent, profile in both)
+                self._schedules.update(message["schedules"], message["agents"])
                 self._heartbeat.beat_now()
                 if self._settings.burst:
                     self._burst.restart(self._child_pool.children)

@@ -30,7 +30,8 @@ from coordq.work.handlers.injection import Dependency
 from coordq.work.handlers.listener import MAX_DELIVERIES, VISIBILITY_S, Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
-from coordq.work.options import DEFAULTS, TaskOptions
+from coordq.work.options import DEFAULTS
+from coordq.work.schedules.declared import DeclaredSchedule, ScheduleDeclaration, declare
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -97,6 +98,8 @@ class Agent:
         """Handlers of tasks, by task name."""
         self.listeners: dict[str, Listener] = {}
         """Handlers of messages, by name: `@<agent>.<function>`."""
+        self.schedules: dict[str, DeclaredSchedule] = {}
+        """The schedules that its tasks declare, by name."""
         for dependency in self.dependencies:
             if not isinstance(dependency, Dependency):
                 raise InvalidAgent(f"agent {name!r}: {dependency!r} is not a Depends(...).")
@@ -117,6 +120,7 @@ class Agent:
         /,
         *,
         batch: Batch,
+        schedule: ScheduleDeclaration | None = None,
         name: str | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] = (),
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
@@ -129,6 +133,7 @@ class Agent:
         *,
         name: str | None = None,
         isolation: Isolation = "none",
+        schedule: ScheduleDeclaration | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] = (),
         no_retry_on: type[Exception] | tuple[type[Exception], ...] = (),
         **options: Any,
@@ -141,6 +146,7 @@ class Agent:
         name: str | None = None,
         isolation: Any = "none",
         batch: Any = None,
+        schedule: ScheduleDeclaration | None = None,
         retry_on: Any = (),
         no_retry_on: Any = (),
         validate_by: Any = "",
@@ -152,6 +158,9 @@ class Agent:
         isolation: "process" runs each task in a new process that can be killed.
         batch: how tasks are collected for one call. Each parameter is then a list with one entry
             for each task, and so is the result.
+        schedule: a cron expression in UTC, an interval in seconds or as a timedelta, a dict of
+            `name`, `args` and the options of `client.schedules.add`, or a list of such dicts.
+            A worker stores it when it starts, under the task's name; a supervisor fires it.
         retry_on: try again only after these exceptions; by default after all.
         no_retry_on: these exceptions make a dead letter at once.
         validate_by: a role. A result counts only if an agent with this role accepts it: its task
@@ -180,19 +189,27 @@ class Agent:
                 ),
                 names=_local_names(fn, inspect.currentframe(), bare=bare),
             )
-            self.handlers[task_name] = handler
-            return TaskFunction(handler, options)
+            return self._add_task(TaskFunction(handler, options), schedule)
 
         bare = fn is not None
+        self._refuse_single_task_options(options)
+        return define(fn) if bare else define
+
+    def _refuse_single_task_options(self, options: Mapping[str, Any]) -> None:
         for option in _NOT_ALLOWED:
             if option in options:
                 raise InvalidAgent(
                     f"agent {self.name!r}: {option}= belongs to a single task:"
                     f" pass it when you enqueue, with .options({option}=...)."
                 )
-        return define(fn) if bare else define
 
-    def _check_options(self, task: str, make: Callable[[], TaskOptions]) -> TaskOptions:
+    def _add_task(self, task: TaskFunction[Any, Any], schedule: object) -> TaskFunction[Any, Any]:
+        if schedule is not None:
+            self.schedules |= self._check_options(task.name, lambda: declare(task, schedule))
+        self.handlers[task.name] = task.handler
+        return task
+
+    def _check_options(self, task: str, make: Callable[[], R]) -> R:
         try:
             return make()
         except InvalidInput as error:
@@ -276,6 +293,8 @@ class Agent:
         """Compile all type hints now. Raises InvalidAgent for one that cannot be used."""
         for handler in self.handlers_and_listeners:
             handler.prepare()
+        for schedule in self.schedules.values():
+            schedule.build()
 
     def __repr__(self) -> str:
         return f"<Agent {self.name}: {', '.join(self.handlers) or 'no tasks'}>"

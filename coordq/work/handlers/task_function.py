@@ -190,6 +190,15 @@ class TaskFunction(Generic[P, R]):
         task = self._make_task((), given, deferred=deferred)
         return task.name, task.arguments, task.options
 
+    def schedule_item(self, given: object) -> tuple[str, dict[str, Any], dict[str, Any]]:
+        """A call as a schedule takes it: name, arguments, options. Raises InvalidArguments.
+
+        No `before_enqueue` hook runs: what it adds, such as a trace id, belongs to one task.
+        """
+        if not isinstance(given, Mapping):
+            raise InvalidArguments(f"task {self.name!r}: args={given!r:.80} is not a mapping.")
+        return self.name, self.handler.signature.bind((), given), dict(self._options)
+
     @overload
     def enqueue(
         self, client: SyncClientProtocol, /, *args: P.args, **kwargs: P.kwargs

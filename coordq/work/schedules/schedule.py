@@ -66,10 +66,14 @@ class Schedule(JSONFields):
     jitter_ms: int = 0
     """Longest delay between an occurrence and the start of its run; the delay is computed from name
     and occurrence."""
+    declared_by: str = ""
+    """The agent whose task declares it with `schedule=`; "": a client has added it."""
 
     def to_text(self) -> str:
         """Its value in Redis: JSON with sorted keys, so that equal schedules have equal texts."""
         fields = {key: value for key, value in self.to_json().items() if key != "name"}
+        if not self.declared_by:
+            del fields["declared_by"]
         return json.dumps(fields, sort_keys=True, separators=(",", ":"))
 
     def occurrence_time(self, occurrence_ms: int) -> datetime:
@@ -153,7 +157,7 @@ def read_schedule(name: str, text: bytes) -> Schedule:
     fields = {key: unknown.pop(key, None) for key in Schedule.__slots__ if key != "name"}
     if unknown or None in (fields["task"], fields["every_ms"], fields["jitter_ms"]):
         raise ValueError(f"it says {', '.join(unknown) or 'too little'}")
-    return make_schedule(
+    schedule = make_schedule(
         name,
         fields["task"],
         fields["args"],
@@ -167,6 +171,17 @@ def read_schedule(name: str, text: bytes) -> Schedule:
         jitter=fields["jitter_ms"] / 1000,
         options=fields["options"],
     )
+    agent = fields["declared_by"]
+    return replace(schedule, declared_by=check_name("agent", agent)) if agent else schedule
+
+
+def inherited_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns those options of a task function that a schedule can have."""
+    return {
+        name: value
+        for name, value in options.items()
+        if name not in _NOT_ALLOWED and (name, value) != ("on_full", "shed")
+    }
 
 
 def _to_seconds(ms: int | None) -> float | None:

@@ -67,6 +67,8 @@ class ScheduleView(JSONFields):
     """The last twenty, latest first."""
     problem: str = ""
     """Why it cannot run: its keys hold something that coordq did not write."""
+    warning: str = ""
+    """Why it is active and does not fire, such as that no supervisor runs; "": all is well."""
     change: str = ""
     """What a call did: added, replaced or unchanged; "" if it only read."""
 

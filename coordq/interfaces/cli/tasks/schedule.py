@@ -73,6 +73,9 @@ def schedule_add(
     NAME is the name of the schedule. Adding the same schedule again changes nothing. KEY=VALUE is
     an argument, as in `coordq enqueue`.
     """
+    import logging
+
+    logging.getLogger("coordq.schedules").addHandler(logging.NullHandler())  # printed below
     options = to_options(chosen)
     arguments = read_arguments(pairs, args)
     view = cli.client.schedules.add(
@@ -81,17 +84,15 @@ def schedule_add(
     next_runs = cli.client.schedules.next_runs(name, 1)
     text = f"schedule {name} is {view.change}; {_next_run(view, next_runs)}"
     cli.print({**view.to_json(), "change": view.change}, text)
+    _print_warnings(cli, view)
 
 
 @schedule_command.command("list")
 def schedule_list(cli: GlobalOptions) -> None:
     """List all schedules."""
-    cli.print_table(
-        cli.client.schedules.list(),
-        SCHEDULE_COLUMNS,
-        schedule_rows,
-        empty="There are no schedules.",
-    )
+    views = cli.client.schedules.list()
+    cli.print_table(views, SCHEDULE_COLUMNS, schedule_rows, empty="There are no schedules.")
+    _print_warnings(cli, *views)
 
 
 @schedule_command.command("show")
@@ -107,6 +108,7 @@ def schedule_show(cli: GlobalOptions, *, name: str) -> None:
     if view.runs:
         print_text("\nlast runs:")
         print_table(RUN_COLUMNS, run_rows(view))
+    _print_warnings(cli, view)
 
 
 @schedule_command.command("pause")
@@ -123,6 +125,7 @@ def schedule_resume(cli: GlobalOptions, *, name: str) -> None:
     view = cli.client.schedules.resume(name)
     next_runs = cli.client.schedules.next_runs(name, 1)
     cli.print(view, f"schedule {name} is resumed; {_next_run(view, next_runs)}")
+    _print_warnings(cli, view)
 
 
 @schedule_command.command("trigger")
@@ -139,6 +142,12 @@ def schedule_delete(cli: GlobalOptions, *, name: str) -> None:
     """Delete a schedule; the tasks that it has enqueued stay."""
     cli.client.schedules.delete(name)
     cli.print({"name": name, "deleted": True}, f"schedule {name} is deleted")
+
+
+def _print_warnings(cli: GlobalOptions, *views: ScheduleView) -> None:
+    for warning in dict.fromkeys(view.warning for view in views):
+        if warning and not cli.json:
+            print_text(f"coordq: {warning}", err=True)
 
 
 def _next_run(view: ScheduleView, next_runs: list[datetime]) -> str:

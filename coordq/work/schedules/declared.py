@@ -1,0 +1,92 @@
+"""Schedules of task functions, and those that `@agent.task(schedule=...)` declares."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.durations import parse_duration
+from coordq.errors import InvalidAgent, InvalidInput, InvalidSchedule
+from coordq.work.schedules.schedule import Schedule, inherited_options, make_schedule
+
+if TYPE_CHECKING:
+    from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.task_function import TaskFunction
+
+ScheduleDeclaration = str | float | timedelta | Mapping[str, Any] | Sequence[Mapping[str, Any]]
+_OWN_OPTIONS: Final = ("every", "cron", "tz", "overlap", "missed", "start", "end", "jitter")
+
+
+def build_schedule(
+    name: str,
+    task: str | TaskFunction[..., Any],
+    args: Mapping[str, Any] | None,
+    given: Mapping[str, Any],
+) -> Schedule:
+    """Builds a schedule from its own options and those of coordq.TaskOptions.
+
+    A task function checks the arguments, and its options are the defaults.
+    Raises InvalidSchedule, InvalidName, InvalidOption, InvalidArguments, PayloadTooLarge.
+    """
+    options = dict(given)
+    timing = {key: options.pop(key) for key in _OWN_OPTIONS if key in options}
+    task_name: Any = task
+    if hasattr(task, "schedule_item"):
+        task_name, args, defaults = task.schedule_item({} if args is None else args)
+        options = inherited_options(defaults) | options
+    return make_schedule(name, task_name, args, options=options, **timing)
+
+
+class DeclaredSchedule:
+    """One schedule in the decorator of a task. Raises InvalidInput for all but its arguments."""
+
+    def __init__(self, task: TaskFunction[..., Any], given: object) -> None:
+        if isinstance(given, Mapping):
+            self._options = dict(given)
+        elif isinstance(given, str) and not parse_duration(given):
+            self._options = {"cron": given}
+        else:
+            self._options = {"every": given}
+        self._task = task
+        self.name: str = self._options.pop("name", task.name)
+        self._args = self._options.pop("args", None)
+        build_schedule(self.name, task.name, None, self._options)
+
+    def build(self) -> Schedule:
+        """Builds the schedule. This needs the task's type hints. Raises InvalidAgent."""
+        try:
+            schedule = build_schedule(self.name, self._task, self._args, self._options)
+        except InvalidInput as error:
+            raise InvalidAgent(
+                f'schedule {self.name!r}: {error} Give arguments as schedule={{"args": ...}}.',
+                task=self._task.name,
+            ) from error
+        return replace(schedule, declared_by=self._task.handler.agent.name)
+
+
+def declare(task: TaskFunction[..., Any], given: object) -> dict[str, DeclaredSchedule]:
+    """Reads the value of `schedule=` into schedules by name. Raises InvalidInput."""
+    found: dict[str, DeclaredSchedule] = {}
+    for one in given if isinstance(given, list | tuple) else [given]:
+        new = DeclaredSchedule(task, one)
+        if new.name in found or new.name in task.handler.agent.schedules:
+            raise InvalidSchedule(_declared_twice(new.name), field="name")
+        found[new.name] = new
+    return found
+
+
+def declared_schedules(agents: Iterable[Agent]) -> dict[str, str]:
+    """Returns the schedules of agents as text, by name. Raises InvalidAgent."""
+    found: dict[str, str] = {}
+    for agent in agents:
+        for name, declared in agent.schedules.items():
+            if name in found:
+                raise InvalidAgent(f"agent {agent.name!r}: {_declared_twice(name)}")
+            found[name] = declared.build().to_text()
+    return found
+
+
+def _declared_twice(name: str) -> str:
+    return f'Two schedules are named {name!r}: give each its own, as schedule={{"name": ...}}.'
