@@ -23,7 +23,7 @@ from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.option_mapping import from_file
 from coordq.interfaces.views.table import print_text
-from coordq.interfaces.views.text_format import format_number, printable
+from coordq.interfaces.views.text_format import format_number
 from coordq.json_fields import read_json
 from coordq.wording import pluralize
 
@@ -152,7 +152,7 @@ def _report_invalid(checked: CheckedFile, *, cli: GlobalOptions, skip_invalid: b
         return
     if not cli.json:
         for number, message in checked.invalid[:SHOWN_MAX]:
-            print_text(f"line {number}: {printable(message)}", err=True)
+            print_text(f"line {number}: {message}", err=True)
         if invalid > SHOWN_MAX:
             print_text(f"... and {format_number(invalid - SHOWN_MAX)} more", err=True)
     if not skip_invalid:
@@ -201,7 +201,6 @@ def _progress_bar(total: int, *, cli: GlobalOptions) -> Iterator[Any]:
     if cli.json or not sys.stderr.isatty() or total <= BATCH_SIZE:
         yield lambda _amount: None
         return
-    from rich.console import Console
     from rich.progress import (
         BarColumn,
         MofNCompleteColumn,
@@ -210,8 +209,10 @@ def _progress_bar(total: int, *, cli: GlobalOptions) -> Iterator[Any]:
         TimeRemainingColumn,
     )
 
+    from coordq.interfaces.views.console import EscapingConsole
+
     columns = (TextColumn("enqueueing"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    with Progress(*columns, console=Console(stderr=True)) as progress:
+    with Progress(*columns, console=EscapingConsole(stderr=True)) as progress:
         task = progress.add_task("", total=total)
         yield lambda amount: progress.advance(task, amount)
 

@@ -12,7 +12,8 @@ import click
 from coordq import settings
 from coordq.errors import CoordqError
 from coordq.interfaces.views.table import print_text
-from coordq.interfaces.views.text_format import json_text, printable
+from coordq.interfaces.views.text_format import json_text
+from coordq.terminal import continued_lines
 
 INTERRUPTED = 130
 
@@ -37,7 +38,7 @@ def report(error: Exception, *, as_json: bool) -> int:
     if settings.get("DEBUG") and not isinstance(
         error, click.ClickException | click.Abort | PartialFailure
     ):
-        traceback.print_exception(error)
+        print_text(*continued_lines("".join(traceback.format_exception(error))), err=True)
     match error:
         case PartialFailure():
             return error.exit_code
@@ -56,6 +57,9 @@ def report(error: Exception, *, as_json: bool) -> int:
 
 
 def _report_usage(error: click.UsageError, *, as_json: bool) -> int:
+    if isinstance(error, click.exceptions.NoArgsIsHelpError) and not as_json:
+        print_text(*error.format_message().split("\n"), err=True)
+        return error.exit_code
     hint = "" if error.ctx is None else f" Try: {error.ctx.command_path} -h"
     return _print("usage", error.format_message() + hint, error.exit_code, as_json=as_json)
 
@@ -76,5 +80,5 @@ def _print(
         details = {**(facts or {}), "code": code, "message": message}
         print_text(json_text({"error": {"code": code, "message": message, **details}}), err=True)
     else:
-        print_text(f"coordq: {printable(message, keep=chr(10))} (code: {code})", err=True)
+        print_text(*continued_lines(f"coordq: {message} (code: {code})"), err=True)
     return exit_code

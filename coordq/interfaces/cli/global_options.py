@@ -40,7 +40,9 @@ class GlobalOptions:
     def connect(self) -> Client:
         """Connect to Redis. Raises the errors of `coordq.connect`."""
         from coordq.client.client import connect
+        from coordq.runtime.logs import set_last_resort
 
+        set_last_resort()
         return connect(self.url, namespace=self.namespace, redis_timeout=self.redis_timeout)
 
     @property
@@ -50,12 +52,12 @@ class GlobalOptions:
             self._client = click.get_current_context().with_resource(self.connect())
         return self._client
 
-    def print(self, value: Any, text: str) -> None:
-        """Print a result: `value` as JSON with --json, or else `text`."""
+    def print(self, value: Any, *lines: str) -> None:
+        """Print a result: `value` as JSON with --json, or else `lines`."""
         if self.json:
             print_json(value)
         else:
-            print_text(text)
+            print_text(*lines)
 
     def print_fields(self, value: T, to_fields: Callable[[T], Fields]) -> None:
         """Print one object: as JSON with --json, or else as named values."""

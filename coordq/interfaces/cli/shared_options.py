@@ -15,6 +15,8 @@ from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import Function, GlobalOptions
 from coordq.interfaces.cli.param_types import DESCRIPTORS, DURATION
+from coordq.interfaces.views.table import print_text
+from coordq.terminal import printable
 from coordq.wording import pluralize
 
 AT_ONCE_MAX: Final = 10_000
@@ -60,8 +62,8 @@ def confirm(question: str, *, yes: bool) -> None:
         raise click.UsageError(
             f"{question} There is no terminal to ask: add --yes. Nothing was changed."
         )
-    if not click.confirm(question, err=True):
-        click.echo("Nothing was changed.", err=True)
+    if not click.confirm(printable(question), err=True):
+        print_text("Nothing was changed.", err=True)
         raise PartialFailure(1)
 
 

@@ -91,7 +91,7 @@ class _Debate:
             about, participants=NAMES, agent=MODERATOR, order="round-robin", idle_timeout=3600
         )
         start = clock.monotonic()
-        self.screen.say(f"\n{question}\n")
+        self.screen.say("", question, "")
         for number in range(1, rounds + 1):
             session.say(f"round {number}")
             if kill and number == min(2, rounds):
@@ -200,6 +200,7 @@ def _print_report(report: dict[str, Any]) -> None:
                 print_text(f"    {piece}")
     order = "each once and in order" if report["ok"] else "NOT each once and in order"
     print_text(
-        f"\n{report['turns']} turns in {report['seconds']:g} s, {order}; turns by the stand-in: "
-        f"{', '.join(map(str, report['by_stand_in'])) or 'none'}"
+        "",
+        f"{report['turns']} turns in {report['seconds']:g} s, {order}; turns by the stand-in: "
+        f"{', '.join(map(str, report['by_stand_in'])) or 'none'}",
     )

@@ -28,12 +28,12 @@ class Screen:
         self._start = self._last_line = 0.0
         self._bar: Progress | None = None
 
-    def say(self, text: str) -> None:
-        """Print a line above the bar."""
+    def say(self, *lines: str) -> None:
+        """Print lines above the bar."""
         if self._bar is not None:
-            self._bar.console.print(text, highlight=False, markup=False)
+            self._bar.console.print(*map(printable, lines), sep="\n")
         elif not self.quiet:
-            print_text(text)
+            print_text(*lines)
 
     def update(self, done: int, total: int) -> None:
         """Show how many tasks have ended."""
@@ -58,12 +58,15 @@ class Screen:
 def _bar(total: int) -> Progress:
     from rich import progress
 
+    from coordq.interfaces.views.console import EscapingConsole
+
     bar = progress.Progress(
         progress.TextColumn("auditing"),
         progress.BarColumn(None),
         progress.MofNCompleteColumn(),
         progress.TextColumn("{task.fields[rate]}"),
         progress.TimeRemainingColumn(compact=True),
+        console=EscapingConsole(),
     )
     bar.add_task("", total=total, rate="")
     bar.start()
@@ -74,21 +77,21 @@ def show_report(report: dict[str, Any]) -> None:
     """Print the report as text."""
     totals, root = report["totals"], report["folder"]
     if totals is None:
-        print_text(f"\nNo report: tasks were lost.\n\n{_delivery_line(report['delivery'])}")
+        print_text("", "No report: tasks were lost.", "", _delivery_line(report["delivery"]))
         return
-    print_text("\nMost complex files")
+    print_text("", "Most complex files")
     metrics = ("most_complex", "complexity_max", "complexity_mean", "functions", "code_lines")
     _print_metrics(totals["top_files"][:10], metrics, root)
-    print_text("\nMost complex functions")
+    print_text("", "Most complex functions")
     metrics = ("name", "complexity", "lines", "depth", "parameters")
     _print_metrics(totals["top_functions"][:5], metrics, root)
     letters = report["dead_letters"]
-    print_text(f"\n{pluralize(len(letters), 'dead letter')}, each replaced by its fallback")
+    print_text("", f"{pluralize(len(letters), 'dead letter')}, each replaced by its fallback")
     for reason in letters[:SHOWN_MAX]:
         print_text(f"  {printable(reason.replace(root + os.sep, ''))}")
-    print_text(f"\nFlow: {report['flow']['state']}")
-    print_text(printable(report["graph"], keep="\n"))
-    print_text(f"\n{_totals_line(totals)}\n\n{_delivery_line(report['delivery'])}")
+    print_text("", f"Flow: {report['flow']['state']}")
+    print_text(*report["graph"].split("\n"))
+    print_text("", _totals_line(totals), "", _delivery_line(report["delivery"]))
     print_text(f"conditions: {report['conditions']}, {report['seconds']} s")
 
 

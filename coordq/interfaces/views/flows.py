@@ -22,7 +22,6 @@ from coordq.interfaces.views.text_format import (
     format_number,
     format_time,
     one_line,
-    printable,
 )
 
 if TYPE_CHECKING:
@@ -137,14 +136,16 @@ def print_tree(flow: FlowView) -> None:
     lines = rows(graph_of_view(flow))
     if not on_terminal():
         for line in lines:
-            print_text(printable(str(line)))
+            print_text(str(line))
         return
-    from rich.text import Text
+    from rich.console import Group
 
-    text = Text()
-    for line in lines:
-        text.append(printable(line.branches), "dim")
-        text.append(printable(f"{line.sign} {line.text}"), state_cell(line.state).style)
-        text.append(f"  {printable(line.note)}\n" if line.note else "\n", "dim")
-    text.rstrip()
-    print_rich(text)
+    from coordq.interfaces.views.console import styled
+
+    drawn = (
+        styled(line.branches, "dim")
+        + styled(f"{line.sign} {line.text}", state_cell(line.state).style)
+        + styled(f"  {line.note}" if line.note else "", "dim")
+        for line in lines
+    )
+    print_rich(Group(*drawn))

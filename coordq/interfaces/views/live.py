@@ -18,6 +18,7 @@ from rich.live import Live
 from rich.text import Text
 
 from coordq.clock import monotonic
+from coordq.interfaces.views.console import EscapingConsole, styled
 from coordq.interfaces.views.rates import fleet_lines, worker_notes
 from coordq.interfaces.views.table import on_terminal, print_table, table
 from coordq.interfaces.views.tasks import (
@@ -61,20 +62,20 @@ class TerminalDashboard:
         )
         self._measure(stats)
         parts: list[RenderableType] = [
-            Text(title or f"coordq {self._client.namespace}", style="bold"),
-            *(Text(line.text, style=line.style) for line in fleet_lines(fleet)),
-            Text(summary_line(stats)),
+            styled(title or f"coordq {self._client.namespace}", style="bold"),
+            *(styled(line.text, style=line.style) for line in fleet_lines(fleet)),
+            styled(summary_line(stats)),
             self._throughput(),
         ]
         if stats.queues:
-            parts += [Text(), table(QUEUE_COLUMNS, queue_rows(stats.queues))]
+            parts += [styled(), table(QUEUE_COLUMNS, queue_rows(stats.queues))]
         if stats.workers:
             rows = worker_rows(stats.workers, worker_notes(fleet))
-            parts += [Text(), table(WORKER_COLUMNS, rows)]
+            parts += [styled(), table(WORKER_COLUMNS, rows)]
         if dead:
             parts += [
-                Text(),
-                Text("Last dead letters", style="bold"),
+                styled(),
+                styled("Last dead letters", style="bold"),
                 table(TASK_COLUMNS, task_rows(dead)),
             ]
         return Group(*parts)
@@ -88,10 +89,10 @@ class TerminalDashboard:
 
     def _throughput(self) -> Text:
         if not self._rates:
-            return Text("ended: -", style="dim")
+            return styled("ended: -", style="dim")
         ascii_only = (sys.stdout.encoding or "").lower() not in {"utf-8", "utf8"}
         bars = sparkline(self._rates, ascii_only=ascii_only)
-        return Text(f"ended: {format_number(self._rates[-1])}/s ") + Text(bars, style="green")
+        return styled(f"ended: {format_number(self._rates[-1])}/s ") + styled(bars, style="green")
 
 
 def sparkline(numbers: Sequence[float], *, ascii_only: bool = False) -> str:
@@ -103,7 +104,7 @@ def sparkline(numbers: Sequence[float], *, ascii_only: bool = False) -> str:
 
 def console() -> Console:
     """The console for live views."""
-    return Console(highlight=False)
+    return EscapingConsole()
 
 
 @contextmanager

@@ -118,21 +118,22 @@ def draw(bars: Sequence[Bar], *, empty: str) -> RenderableType:
     """The lines for a terminal; `empty` when there are none."""
     from rich.progress_bar import ProgressBar
     from rich.table import Table
-    from rich.text import Text
+
+    from coordq.interfaces.views.console import styled
 
     if not bars:
-        return Text(empty, style="dim")
+        return styled(empty, style="dim")
     drawn = Table.grid(padding=(0, 2))
-    drawn.add_column(no_wrap=True)
-    drawn.add_column(width=BAR_WIDTH)
+    drawn.add_column(overflow="fold")
+    drawn.add_column(width=BAR_WIDTH, no_wrap=True)
     drawn.add_column(justify="right", no_wrap=True)
     drawn.add_column(overflow="fold")
     for bar in bars:
         fraction = bar.fraction
         drawn.add_row(
-            Text(printable("  " * bar.depth + bar.name), style=bar.style if bar.depth == 0 else ""),
+            styled("  " * bar.depth + bar.name, style=bar.style if bar.depth == 0 else ""),
             "" if fraction is None else ProgressBar(total=1.0, completed=fraction, width=BAR_WIDTH),
             "" if fraction is None else f"{100 * fraction:.0f} %",
-            Text(printable(bar.note), style=bar.style if bar.depth else ""),
+            styled(bar.note, style=bar.style if bar.depth else ""),
         )
     return drawn

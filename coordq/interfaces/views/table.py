@@ -8,12 +8,17 @@ from dataclasses import dataclass
 from shutil import get_terminal_size
 from typing import TYPE_CHECKING, Any, Final
 
-import click
-
 from coordq.interfaces.views.text_format import json_text, printable
+from coordq.terminal import Line, write_lines
 
 GAP: Final = 2
 TRUNCATED_WIDTH_MIN: Final = 12
+SHORT_TEXT_MAX: Final = 26
+"""Ids and times are at most so wide. A longer text has no say in which columns are shown."""
+NAME_WIDTH: Final = 48
+"""Up to this width, columns that are not truncated get free space first."""
+CELL_MAX: Final = 512
+"""A cell shows at most so many characters."""
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -30,7 +35,7 @@ class Column:
     drop: int = 0
     """The column with the highest number is left out first; 0: it always stays."""
     truncate: bool = False
-    """Whether long texts are cut."""
+    """Whether long texts are cut; otherwise they continue on the next line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,16 +56,14 @@ def on_terminal() -> bool:
     return sys.stdout.isatty()
 
 
-def print_text(text: str, *, err: bool = False) -> None:
-    """Print text; characters that the terminal's encoding lacks are escaped."""
-    stream = sys.stderr if err else sys.stdout
-    encoding = stream.encoding or "utf-8"
-    click.echo(text.encode(encoding, "backslashreplace").decode(encoding), err=err)
+def print_text(*lines: Line, err: bool = False) -> None:
+    """Print one line for each argument; line breaks and control characters in it are escaped."""
+    write_lines(lines, sys.stderr if err else sys.stdout)
 
 
 def print_json(value: Any) -> None:
     """Print one JSON document, indented on a terminal. Takes objects with a `to_json`, too."""
-    print_text(json_text(value, indent=2 if on_terminal() else None))
+    print_text(*json_text(value, indent=2 if on_terminal() else None).split("\n"))
 
 
 def print_json_line(value: Any) -> None:
@@ -72,9 +75,9 @@ def print_table(columns: Sequence[Column], rows: Iterable[Row], *, empty: str = 
     """Print a table. On a terminal, print `empty` to stderr when there are no rows."""
     listed = list(rows)
     if not on_terminal():
-        print_text("\t".join(column.title.lower() for column in columns))
+        print_text(tuple(column.title.lower() for column in columns))
         for row in listed:
-            print_text("\t".join(_plain(cell) for cell in row))
+            print_text(tuple(_plain(cell) for cell in row))
     elif listed:
         print_rich(table(columns, listed))
     elif empty:
@@ -85,56 +88,102 @@ def print_fields(fields: Iterable[tuple[str, str | Cell]]) -> None:
     """Print named values, one a line."""
     if not on_terminal():
         for name, value in fields:
-            print_text(f"{name}\t{_plain(value)}")
+            print_text((name, _plain(value)))
         return
     grid = _borderless()
-    grid.add_column(style="dim", no_wrap=True)
+    grid.add_column(style="dim", overflow="fold")
     grid.add_column(overflow="fold")
     for name, value in fields:
-        grid.add_row(name, _rich_text(value))
+        grid.add_row(_rich_text(name), _rich_text(value))
     print_rich(grid)
 
 
 def print_block(title: str, text: str) -> None:
     """Print indented lines under a title."""
-    print_text(f"\n{title}:")
+    print_text("", f"{title}:")
     for line in text.splitlines() or [""]:
         print_text(f"  {line}")
 
 
 def print_rich(renderable: RenderableType) -> None:
     """Print an object of the library rich."""
-    from rich.console import Console
+    from coordq.interfaces.views.console import EscapingConsole
 
-    Console(highlight=False).print(renderable)
+    EscapingConsole().print(renderable)
 
 
 def table(columns: Sequence[Column], rows: Iterable[Row]) -> Table:
     """A table for rich. It has no borders, so that people can copy from it."""
+    from rich.cells import cell_len
+
     listed = list(rows)
-    widths = [_width(column, at, listed) for at, column in enumerate(columns)]
-    kept = fitting_columns(columns, widths, get_terminal_size().columns)
+    space = get_terminal_size().columns
+    lengths = [[cell_len(_shown(row[at])) for row in listed] for at in range(len(columns))]
+    widths = column_widths(columns, lengths, space)
     made = _borderless()
     made.show_header = True
-    for at in kept:
+    for at, width in widths.items():
         made.add_column(
-            columns[at].title,
+            _fitted(columns[at].title, width, truncate=True),
             justify="right" if columns[at].right else "left",
             no_wrap=True,
-            overflow="ellipsis",
-            min_width=widths[at],
             header_style="bold dim",
         )
     for row in listed:
-        made.add_row(*(_rich_text(row[at]) for at in kept))
+        made.add_row(
+            *(_fitted(row[at], widths[at], truncate=columns[at].truncate) for at in widths)
+        )
     return made
 
 
-def _width(column: Column, at: int, rows: Sequence[Row]) -> int:
+def column_widths(
+    columns: Sequence[Column], lengths: Sequence[Sequence[int]], space: int
+) -> dict[int, int]:
+    """The widths of the shown columns by index. lengths: of the cells of each column.
+
+    Left to itself, rich takes the space for one long text from all columns, until they are gone.
+    """
+    pairs = list(zip(columns, lengths, strict=True))
+    needed = [_width(column, cells) for column, cells in pairs]
+    wanted = [max([len(column.title), *cells]) for column, cells in pairs]
+    widths = {at: min(needed[at], wanted[at]) for at in fitting_columns(columns, needed, space)}
+    free = space - sum(widths.values()) - GAP * (len(widths) - 1)
+
+    def rank(at: int) -> tuple[bool, int]:
+        return columns[at].truncate or widths[at] >= NAME_WIDTH, widths[at]
+
+    for _ in range(free):
+        if too_narrow := [at for at in widths if widths[at] < wanted[at]]:
+            widths[min(too_narrow, key=rank)] += 1
+    for _ in range(-free):
+        widest = max(widths, key=lambda at: widths[at])
+        widths[widest] = max(2, widths[widest] - 1)
+    return widths
+
+
+def _width(column: Column, lengths: Sequence[int]) -> int:
     """The smallest width that a column needs, in characters."""
     if column.truncate:
-        return TRUNCATED_WIDTH_MIN
-    return max(len(column.title), *(len(_plain(row[at])) for row in rows))
+        return max(len(column.title), TRUNCATED_WIDTH_MIN)
+    short = (one if one <= SHORT_TEXT_MAX else TRUNCATED_WIDTH_MIN for one in lengths)
+    return max([len(column.title), *short])
+
+
+def _fitted(cell: str | Cell, width: int, *, truncate: bool) -> RenderableType:
+    """A cell that is at most `width` wide: cut, or on several lines."""
+    from rich.cells import cell_len, chop_cells, set_cell_size
+    from rich.console import Group
+
+    text, style = _shown(cell), cell.style if isinstance(cell, Cell) else ""
+    lines = [text]
+    if cell_len(text) > width:
+        lines = [set_cell_size(text, width - 1) + "…"] if truncate else chop_cells(text, width)
+    return Group(*(_rich_text(Cell(line, style)) for line in lines))
+
+
+def _shown(cell: str | Cell) -> str:
+    text = _plain(cell)
+    return text if len(text) <= CELL_MAX else text[: CELL_MAX - 1] + "…"
 
 
 def fitting_columns(columns: Sequence[Column], widths: Sequence[int], space: int) -> list[int]:
@@ -155,9 +204,9 @@ def _borderless() -> Table:
 
 
 def _rich_text(cell: str | Cell) -> RenderableType:
-    from rich.text import Text
+    from coordq.interfaces.views.console import styled
 
-    return Text(_plain(cell), style=cell.style if isinstance(cell, Cell) else "")
+    return styled(_plain(cell), style=cell.style if isinstance(cell, Cell) else "")
 
 
 def _plain(cell: str | Cell) -> str:

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
-import re
-import unicodedata
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from coordq.clock import now_ms
 from coordq.durations import format_duration
 from coordq.json_fields import plain
+from coordq.terminal import printable as printable  # noqa: PLC0414 - views import it from here
+from coordq.terminal import printable_json
 
 _UNITS: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 _KIBI: Final = 1024
-_UNSAFE: Final = re.compile("[\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Characters that JSON may hold, but that a terminal interprets or cannot encode."""
 
 
 def format_size(amount: float) -> str:
@@ -55,21 +53,6 @@ def format_age(since_ms: int, now: int | None = None) -> str:
     return format_duration(max(0, (now_ms() if now is None else now) - since_ms))
 
 
-def printable(text: str, *, keep: str = "") -> str:
-    r"""`text` with escaped control characters, so that it cannot control the terminal.
-
-    keep: characters that are not escaped, such as "\n".
-    """
-    if text.isprintable():
-        return text
-    return "".join(one if one.isprintable() or one in keep else _escaped(one) for one in text)
-
-
-def _escaped(one: str) -> str:
-    """An unprintable character as its escape sequence; all kinds of spaces stay."""
-    return one if unicodedata.category(one) == "Zs" else one.encode("unicode_escape").decode()
-
-
 def one_line(text: str) -> str:
     """`text` on one line, safe to print."""
     return printable(" ".join(text.split()))
@@ -81,7 +64,7 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
     text = json.dumps(
         plain(value), ensure_ascii=False, indent=indent, separators=separators, default=str
     )
-    return _UNSAFE.sub(lambda match: f"\\u{ord(match.group()):04x}", text)
+    return printable_json(text)
 
 
 def value_text(value: Any) -> str:

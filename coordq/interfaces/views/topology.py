@@ -123,13 +123,15 @@ def print_drawing(topology: Topology) -> None:
         for branch, agent, note in lines:
             print_text(f"{branch}{agent}{'  ' + note if note else ''}")
         return
-    from rich.text import Text
+    from rich.console import Group
 
-    text = Text()
-    for branch, agent, note in lines:
-        text.append(branch, style="dim").append(agent).append(f"  {note}\n", style="dim")
-    text.rstrip()
-    print_rich(text)
+    from coordq.interfaces.views.console import styled
+
+    drawn = (
+        styled(branch, "dim") + styled(agent) + styled(f"  {note}", "dim")
+        for branch, agent, note in lines
+    )
+    print_rich(Group(*drawn))
 
 
 # -- fields ----------------------------------------------------------------------------------------

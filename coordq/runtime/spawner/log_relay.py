@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from coordq.runtime.logs import Format
+from coordq.terminal import printable_json, write_lines
 
 READ_MAX: Final = 65_536
 LINE_MAX: Final = 65_536
@@ -41,17 +42,19 @@ class LogRelay:
         if len(self._incomplete) > LINE_MAX:
             lines, self._incomplete = [*lines, self._incomplete], b""
         if lines:
-            _write(b"".join(self._marked(line) for line in lines))
+            _write([self._marked(line) for line in lines])
         return bool(found)
 
-    def _marked(self, line: bytes) -> bytes:
+    def _marked(self, line: bytes) -> str:
         """The line as it is shown; among JSON objects a plain line becomes one as well."""
+        text = line.decode(errors="backslashreplace")
         if self._form == "text":
-            return b"%s | %s\n" % (self._mark.encode(), line)
-        if line.startswith(b"{"):
-            return line + b"\n"
-        entry = {"worker": self._mark, "message": line.decode(errors="backslashreplace")}
-        return json.dumps(entry, ensure_ascii=False).encode() + b"\n"
+            return f"{self._mark} | {text}"
+        entry = {"worker": self._mark, "message": text}
+        if text.startswith("{"):
+            with suppress(ValueError, RecursionError):
+                return printable_json(json.dumps(json.loads(text), ensure_ascii=False))
+        return printable_json(json.dumps(entry, ensure_ascii=False))
 
     def close(self) -> None:
         """Copy the rest, and close the pipe."""
@@ -60,12 +63,11 @@ class LogRelay:
             while self._read():
                 pass
         if self._incomplete:
-            _write(self._marked(self._incomplete))
+            _write([self._marked(self._incomplete)])
         os.close(self._fd)
 
 
-def _write(text: bytes) -> None:
+def _write(lines: list[str]) -> None:
     """Write to stderr, unless it is closed: that is no reason to stop."""
     with suppress(OSError, ValueError):
-        sys.stderr.buffer.write(text)
-        sys.stderr.buffer.flush()
+        write_lines(lines, sys.stderr)

@@ -92,3 +92,13 @@ def test_closed_terminal_does_not_stop_the_relay(monkeypatch: pytest.MonkeyPatch
         relay.close()
 
     asyncio.run(write())
+
+
+def test_printed_control_characters_are_escaped(capfd: Capture) -> None:
+    """A carriage return would overwrite the worker's name; a brace does not make a line JSON."""
+    relayed(b"a\r\x1b[2J\n")
+    relayed(b"{\x1b\n", form="json")
+    text, entry = capfd.readouterr().err.splitlines()
+
+    assert text == "web.1 | a\\r\\x1b[2J"
+    assert json.loads(entry)["message"] == "{\x1b"

@@ -59,8 +59,8 @@ def advise_command(cli: GlobalOptions, **requirements: Any) -> None:
         return
     print_fields(_fields(advice))
     for title, sentences in (("reasons", advice.reasons), ("not guaranteed", advice.limitations)):
-        print_text("\n".join([f"\n{title}:", *(f"  - {sentence}" for sentence in sentences)]))
-    print_text(f"\n{TODAY}")
+        print_text("", f"{title}:", *(f"  - {sentence}" for sentence in sentences))
+    print_text("", TODAY)
 
 
 def _fields(advice: ConsensusAdvice) -> Fields:

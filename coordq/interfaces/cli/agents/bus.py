@@ -104,7 +104,7 @@ def bus_publish(
         for one in cli.client.bus.publish_many(items, on_full=on_full, **options):
             ids.append(one.id)
             unread += one.receivers == 0
-    cli.print({"ids": ids, "unread": unread}, "\n".join(ids))
+    cli.print({"ids": ids, "unread": unread}, *ids)
     if unread:
         text = f"coordq: {channel} has no consumers: {pluralize(unread, 'message')} dropped"
         print_text(text, err=True)
@@ -167,7 +167,7 @@ def bus_ask(
             last = part.kind == "last"
             print_json_line({"from": part.sender, "last": last, "body": part.body})
         else:
-            print_text(value_text(part.body))
+            print_text(*value_text(part.body).split("\n"))
 
 
 @bus_command.command("tail")

@@ -99,11 +99,11 @@ def route_to(cli: GlobalOptions, *, text: str, top: int, explain: bool, **router
     if cli.json:
         print_json(decision)
     elif explain:
-        print_text("\n".join(decision.explain()))
+        print_text(*decision.explain())
     elif decision.route is None:
         print_text("Nothing matches; --explain shows the nearest routes.", err=True)
     else:
-        print_text("\n".join(decision.routes))
+        print_text(*decision.routes)
     if decision.route is None:
         click.get_current_context().exit(NOT_FOUND)
 

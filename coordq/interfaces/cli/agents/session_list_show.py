@@ -100,7 +100,7 @@ def session_show(
     print_fields(_fields(view))
     if turns:
         transcript = _TranscriptView(turns[-1].number)
-        print_text("\n" + "\n".join(line for turn in turns for line in transcript.lines(turn)))
+        print_text("", *(line for turn in turns for line in transcript.lines(turn)))
 
 
 def _follow(cli: GlobalOptions, session: Session, after: int, limit: int | None) -> None:
@@ -113,7 +113,7 @@ def _follow(cli: GlobalOptions, session: Session, after: int, limit: int | None)
         if cli.json:
             print_json_line(turn)
         else:
-            print_text("\n".join(transcript.lines(turn)))
+            print_text(*transcript.lines(turn))
 
 
 def _fields(view: SessionView) -> Fields:
@@ -172,7 +172,7 @@ class _TranscriptView:
 
         if turn.kind in SYSTEM:
             return _system_turn(turn)
-        speaker = printable(turn.speaker)
+        speaker = turn.speaker
         if turn.to:
             speaker += f" to {', '.join(turn.to)}"
         about = self._numbers.get(turn.message.correlation_id)
@@ -182,9 +182,9 @@ class _TranscriptView:
         elif turn.kind != "say":
             speaker += f" ({kind})"
         if turn.body is None and turn.kind in _DECISIONS:
-            return speaker
+            return printable(speaker)
         content = _content(turn.body, keep="\n")
-        return f"{speaker}: {content}"
+        return f"{printable(speaker)}: {content}"
 
 
 def _system_turn(turn: Turn) -> str:

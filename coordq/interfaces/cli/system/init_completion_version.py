@@ -79,10 +79,11 @@ def init_command(cli: GlobalOptions, *, folder: Path) -> None:
     except OSError as error:
         raise InvalidInput(f"Cannot write {error.filename}: {error.strerror}.") from error
     change_folder = "" if folder.resolve() == Path.cwd() else f"cd {folder} && "
-    created = "\n".join(f"created {path}" for path in files)
     cli.print(
         {"folder": str(folder), "files": [str(path) for path in files]},
-        f"{created}\n\nNext: {change_folder}coordq dev",
+        *(f"created {path}" for path in files),
+        "",
+        f"Next: {change_folder}coordq dev",
     )
 
 
@@ -129,7 +130,7 @@ def completion_command(_cli: GlobalOptions, *, shell: str) -> None:
 
     completion = get_completion_class(shell)
     assert completion is not None
-    print_text(completion(cli, {}, "coordq", "_COORDQ_COMPLETE").source())
+    print_text(*completion(cli, {}, "coordq", "_COORDQ_COMPLETE").source().split("\n"))
 
 
 @click.command("version", cls=CLICommand)

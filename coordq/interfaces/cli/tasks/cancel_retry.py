@@ -13,7 +13,6 @@ from coordq.interfaces.cli.errors import PartialFailure, report
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.views.table import print_json, print_text
-from coordq.interfaces.views.text_format import printable
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
@@ -73,7 +72,7 @@ def _for_each(
         else:
             results.append({"id": task_id, **fields})
             if not cli.json:
-                print_text(f"{task_id}\t{printable(text)}")
+                print_text((task_id, text))
     if cli.json:
         print_json(results)
     if exit_code:

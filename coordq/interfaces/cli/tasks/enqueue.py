@@ -70,7 +70,7 @@ def enqueue_command(
     answer: dict[str, Any] = {"id": handle.id, "created": handle.created}
     if wait or wait_timeout is not None:
         result = handle.result(wait_timeout)
-        cli.print({**answer, "result": result}, value_text(result))
+        cli.print({**answer, "result": result}, *value_text(result).split("\n"))
         return
     if not handle.created and not cli.json:
         print_text("coordq: a task with this key or id exists already; this is its id.", err=True)

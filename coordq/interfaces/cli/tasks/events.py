@@ -105,20 +105,20 @@ def _event_printer(cli: GlobalOptions) -> Callable[[Event], None]:
     if cli.json:
         return print_json_line
     if not on_terminal():
-        return lambda event: print_text("\t".join(event_columns(event, with_date=True)))
-    from rich.console import Console
-    from rich.text import Text
+        return lambda event: print_text(tuple(event_columns(event, with_date=True)))
+    from coordq.interfaces.views.console import EscapingConsole, styled
 
-    console = Console(highlight=False, soft_wrap=True)
+    console = EscapingConsole()
 
     def print_event(event: Event) -> None:
         time, kind, subject, name, queue, sentence = event_columns(event, with_date=False)
         console.print(
-            Text(f"{time} ", style="dim")
-            + Text(f"{kind:<10} ", style=state_cell(kind).style)
-            + Text(f"{subject:<22}  ")
-            + Text(f"{name} ({queue}): " if name != "-" else "", style="dim")
-            + Text(sentence)
+            styled(f"{time} ", style="dim")
+            + styled(f"{kind:<10} ", style=state_cell(kind).style)
+            + styled(f"{subject:<22}  ")
+            + styled(f"{name} ({queue}): " if name != "-" else "", style="dim")
+            + styled(sentence),
+            soft_wrap=True,
         )
 
     return print_event

@@ -28,7 +28,7 @@ from coordq.interfaces.views.table import (
     print_table,
     print_text,
 )
-from coordq.interfaces.views.text_format import printable, value_text
+from coordq.interfaces.views.text_format import value_text
 from coordq.wording import pluralize
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def flow_run(
     handle = cli.client.flows.run(flow, force=force, durability=durability)
     if wait or wait_timeout is not None:
         results = handle.result(wait_timeout)
-        cli.print({"id": handle.id, "results": results}, value_text(results))
+        cli.print({"id": handle.id, "results": results}, *value_text(results).split("\n"))
     else:
         cli.print({"id": handle.id}, handle.id)
 
@@ -165,8 +165,7 @@ def flow_graph(
     if output is not None:
         output.write_text(drawing, encoding="utf-8")
     else:
-        text = printable(drawing.rstrip("\n"), keep="\n")
-        cli.print({"format": format, "graph": drawing}, text)
+        cli.print({"format": format, "graph": drawing}, *drawing.rstrip("\n").split("\n"))
 
 
 @flow_command.command("cancel")

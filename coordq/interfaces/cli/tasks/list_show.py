@@ -130,7 +130,7 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
     The exit code is 1 if the task failed or was cancelled.
     """
     result = cli.client.tasks.result(task_id, timeout=timeout)
-    cli.print({"id": task_id, "result": result}, value_text(result))
+    cli.print({"id": task_id, "result": result}, *value_text(result).split("\n"))
 
 
 @click.command("why", cls=CLICommand)
@@ -189,4 +189,4 @@ def _print_lines(cli: GlobalOptions, lines: list[str]) -> None:
         if cli.json:
             print_json_line({"line": line})
         else:
-            print_text(printable(line, keep="\t"))
+            print_text(line)

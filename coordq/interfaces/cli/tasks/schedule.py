@@ -106,7 +106,7 @@ def schedule_show(cli: GlobalOptions, *, name: str) -> None:
         return
     print_fields(schedule_fields(view, next_runs))
     if view.runs:
-        print_text("\nlast runs:")
+        print_text("", "last runs:")
         print_table(RUN_COLUMNS, run_rows(view))
     _print_warnings(cli, view)
 

@@ -41,7 +41,7 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
         return
     for line in fleet_lines(fleet):
         print_text(line.text)
-    print_text(summary_line(stats) + "\n")
+    print_text(summary_line(stats), "")
     print_table(QUEUE_COLUMNS, queue_rows(stats.queues))
     print_text("")
     print_table(WORKER_COLUMNS, worker_rows(stats.workers, worker_notes(fleet)))

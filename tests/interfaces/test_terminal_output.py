@@ -1,0 +1,79 @@
+"""Text of others is shown as data, and cannot push other text off the screen."""
+
+from __future__ import annotations
+
+import io
+import json
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from rich.cells import cell_len
+
+from coordq.client.client import Client
+from coordq.interfaces.views.table import print_rich, table
+from coordq.interfaces.views.tasks import TASK_COLUMNS
+from coordq.interfaces.views.text_format import json_text
+from coordq.terminal import write_lines
+from tests.interfaces.conftest import Shell, end
+
+Capture = pytest.CaptureFixture[str]
+HOSTILE = "x\x1b]0;title\x07\x9b2J\u202e\r\nFORGED\t[/bold]"
+ROW = ("0" * 22, "failed", "charge_cards", "default", "normal", "1/1", "2s", "no")
+
+
+@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@given(st.text())
+def test_any_text_is_one_line_one_cell_and_valid_json(text: str) -> None:
+    """Programs split the output at line breaks and tabs, or parse it."""
+    stream = io.StringIO()
+    write_lines([text + HOSTILE, (text, HOSTILE), json_text(text)], stream)
+    _, cells, document = stream.getvalue().splitlines()
+
+    assert "".join(stream.getvalue().split()).isprintable()
+    assert cells.count("\t") == 1
+    assert json.loads(document) == text
+
+
+def test_rich_reads_no_markup_and_passes_no_escape(capsys: Capture) -> None:
+    """Even a plain string, which rich would take for markup: a stray closing tag raises there."""
+    print_rich("[/bold] [link=x]y :smile: \x1b[2J")
+
+    assert capsys.readouterr().out == "[/bold] [link=x]y :smile: \\x1b[2J\n"
+
+
+@pytest.mark.parametrize("command", ["events", "dead ls", "top", "show ID", "why ID", "result ID"])
+def test_an_error_forges_no_line(shell: Shell, client: Client, command: str) -> None:
+    """The message of an exception often quotes what a stranger sent."""
+    task_id = client.tasks.enqueue("crawl", {"url": HOSTILE}).id
+    end(client, task_id, "failed", HOSTILE)
+    lines = shell(*command.replace("ID", task_id).split()).output.split("\n")
+
+    assert "".join(lines).replace("\t", "").isprintable()
+    assert not [line for line in lines if line.lstrip().startswith("FORGED")]
+
+
+@pytest.mark.parametrize("width", [60, 80, 120])
+@pytest.mark.parametrize("text", ["because " * 500, "漢字" * 60], ids=["words", "wide"])
+@pytest.mark.parametrize("at", [2, 7], ids=["name", "note"])
+def test_a_long_text_costs_no_column(
+    capsys: Capture, monkeypatch: pytest.MonkeyPatch, width: int, text: str, at: int
+) -> None:
+    """The header and the other rows say what they say without it."""
+    monkeypatch.setenv("COLUMNS", str(width))
+    print_rich(table(TASK_COLUMNS, [ROW]))
+    before = capsys.readouterr().out
+    print_rich(table(TASK_COLUMNS, [ROW, (*ROW[:at], text, *ROW[at + 1 :])]))
+    lines = capsys.readouterr().out.splitlines()
+
+    assert " ".join(lines[:2]).split() == before.split()
+    assert lines[1].split()[:3] == list(ROW[:3])
+    assert max(map(cell_len, lines)) <= width
+
+
+def test_a_long_name_is_shown_in_full(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Names often differ only at their end."""
+    monkeypatch.setenv("COLUMNS", "80")
+    print_rich(table(TASK_COLUMNS, [(*ROW[:2], "z" * 100, *ROW[3:])]))
+
+    assert capsys.readouterr().out.count("z") == 100
