@@ -16,6 +16,7 @@ from coordq.progress import Progress
 from coordq.runtime.executor.execution import Execution
 from coordq.runtime.executor.middleware_chain import MiddlewareChain
 from coordq.runtime.executor.outcomes import BatchResultCountMismatch
+from coordq.runtime.logs import current_claims
 from coordq.work.handlers.batch import Batch, collect_arguments
 from coordq.work.handlers.context import Context, ReporterProtocol
 
@@ -158,6 +159,7 @@ class TaskBatcher:
         items = pending.items = [one for one in pending.items if not one.result.done()]
         if not items:
             return
+        current_claims.set([item.run.claim for item in items])
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
         try:
             results = await self._results(run, items)

@@ -31,6 +31,8 @@ from coordq.runtime.executor.isolated_process import Isolation, run_isolated
 from coordq.runtime.executor.middleware_chain import MiddlewareChain
 from coordq.runtime.executor.outcomes import Chance
 from coordq.runtime.executor.thread_pool import ThreadPool
+from coordq.runtime.logs import FAILURE_LOGGER, claim_fields, current_claims
+from coordq.terminal import printable
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
@@ -40,13 +42,14 @@ from coordq.work.handlers.context import (
     ReporterProtocol,
     no_client,
 )
+from coordq.work.handlers.control_exceptions import Retry
 from coordq.work.payload import PAYLOAD_MAX
 
 if TYPE_CHECKING:
     from coordq.work.claim import Claim
     from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.handler import Handler
-    from coordq.work.handlers.middleware import Hooks
+    from coordq.work.handlers.middleware import AttemptError, Hooks
 
 UNKNOWN_SNOOZE_S: Final = 5.0
 """For how long a task whose name is unknown here is left to other workers."""
@@ -184,6 +187,7 @@ class Executor:
         if mode is None:
             return self._unknown(claim)
         run = self._running[claim.key] = Execution(claim, mode.handler, grace_s=self.grace_s)
+        token = current_claims.set((claim,))
         try:
             outcome = await self._outcome(run, mode)
         except asyncio.CancelledError as error:
@@ -195,6 +199,10 @@ class Executor:
         finally:
             del self._running[claim.key]
             run.close()
+            try:  # noqa: SIM105 - suppress() would cost time in every run
+                current_claims.reset(token)
+            except ValueError:  # the garbage collector closes an abandoned run in another context
+                pass
         if run.ctx is None or run.ctx.spent is None or outcome is None:
             return outcome
         return replace(outcome, units=run.ctx.spent)
@@ -205,7 +213,7 @@ class Executor:
         if mode is None:
             return self._unknown(claim)
         run = Execution(claim, mode.handler, grace_s=self.grace_s)
-        return await self._call_end_hooks(run, outcomes.invalid_arguments(claim, error))
+        return await self._call_end_hooks(run, outcomes.invalid_arguments(claim, error), error)
 
     def _mode_of(self, name: str) -> _ExecutionMode | None:
         handler = self.handlers.get(name)
@@ -225,7 +233,8 @@ class Executor:
         try:
             arguments = handler.bind_json(run.claim.args)
         except InvalidArguments as error:
-            return await self._call_end_hooks(run, outcomes.invalid_arguments(run.claim, error))
+            refused = outcomes.invalid_arguments(run.claim, error)
+            return await self._call_end_hooks(run, refused, error)
         if handler.batch is not None:
             return await self._run_batched(run, arguments)
         timeout_ms = run.timeout_ms
@@ -329,13 +338,14 @@ class Executor:
             return await self._suspended(run, error)
         run.mark_ended()
         reason = error.reason if isinstance(error, outcomes.Crashed) else run.phase
-        return await self._call_end_hooks(run, self._judge(run, error, reason))
+        return await self._call_end_hooks(run, self._judge(run, error, reason), error)
 
     async def _stopped(
         self, run: Execution, error: asyncio.CancelledError | None = None
     ) -> TaskOutcome | None:
         """The outcome of a run that was told to stop, whatever the handler did about it."""
         run.undo_cancellation(error)
+        cause: Exception | None = None
         match run.reason:
             case "lost":
                 return None
@@ -344,19 +354,19 @@ class Executor:
             case None if run.suspension is not None:
                 return await self._suspended(run, error)
             case None:
-                own = RuntimeError("it raised CancelledError, but nobody had cancelled it")
-                outcome = self._judge(run, own, "exception")
+                cause = RuntimeError("it raised CancelledError, but nobody had cancelled it")
+                outcome = self._judge(run, cause, "exception")
             case "timeout":
                 had = format_duration(run.timeout_ms)
-                late = outcomes.TimedOut(f"it ran longer than its timeout of {had}")
-                outcome = self._judge(run, late, "timeout")
+                cause = outcomes.TimedOut(f"it ran longer than its timeout of {had}")
+                outcome = self._judge(run, cause, "timeout")
             case "deadline":
-                over = outcomes.TotalTimeoutExceeded("its total timeout passed while it ran")
-                outcome = outcomes.failed(run.claim, over, "deadline")
+                cause = outcomes.TotalTimeoutExceeded("its total timeout passed while it ran")
+                outcome = outcomes.failed(run.claim, cause, "deadline")
             case reason:
                 why = "cancelled while it ran" if reason == "cancelled" else reason
                 outcome = outcomes.cancelled(run.claim, why)
-        return await self._call_end_hooks(run, outcome)
+        return await self._call_end_hooks(run, outcome, cause)
 
     async def _suspended(self, run: Execution, error: BaseException | None) -> TaskOutcome:
         """The outcome of a run that has to wait, whatever the handler did about it.
@@ -377,8 +387,14 @@ class Executor:
     def _judge(self, run: Execution, error: BaseException, reason: str) -> TaskOutcome:
         return outcomes.of_error(run.claim, run.handler, error, reason=reason, chance=self._chance)
 
-    async def _call_end_hooks(self, run: Execution, outcome: TaskOutcome) -> TaskOutcome:
-        """Call the hooks for an outcome that is about to be reported."""
+    async def _call_end_hooks(
+        self, run: Execution, outcome: TaskOutcome, cause: BaseException | None
+    ) -> TaskOutcome:
+        """Log a failure, and call the hooks for an outcome that is about to be reported."""
+        error = None
+        if cause is not None and outcome.kind in ("retry", "failed"):
+            error = outcomes.attempt_error(outcome, cause)
+            _log_failure(run, outcome, error)
         hooks = run.handler.hooks
         if not hooks.has_run_hooks or outcome.kind not in ("cancelled", "retry", "failed"):
             return outcome
@@ -387,13 +403,35 @@ class Executor:
         if outcome.kind == "cancelled":
             await self._middleware.notify(hooks, "on_cancel", ctx)
             return outcome
-        error = outcomes.read_error(outcome.body)
         if outcome.kind == "retry":
             delay = outcome.delay_ms / 1000
             await self._middleware.notify(hooks, "on_retry", ctx, error=error, delay=delay)
         else:
             await self._middleware.notify(hooks, "on_dead_letter", ctx, error=error)
         return outcome
+
+
+def _log_failure(run: Execution, outcome: TaskOutcome, error: AttemptError) -> None:
+    """Log a failed attempt: as an error if it was the last one, else as a warning."""
+    claim, (_, cause, frames) = run.claim, error.exc_info
+    level, then = logging.ERROR, "no retry"
+    if outcome.kind == "retry":
+        level = logging.INFO if isinstance(cause, Retry) else logging.WARNING
+        then = f"retry in {format_duration(outcome.delay_ms)}"
+    # Not made at import: an application's dictConfig disables the loggers that exist by then.
+    logging.getLogger(FAILURE_LOGGER).log(
+        level,
+        "%s %s (%s) failed on attempt %d of %d, %s: %s",
+        "message" if run.handler.handles_messages else "task",
+        printable(str(claim.id)),
+        claim.name,
+        claim.attempt,
+        outcomes.attempts_of(claim, run.handler),
+        then,
+        printable(f"{error['type']}: {error['message']}"),
+        exc_info=error.exc_info if frames and level > logging.INFO else None,
+        extra={**claim_fields(claim), "queue": claim.queue, "reason": error["reason"]},
+    )
 
 
 def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> dict[str, Handler]:

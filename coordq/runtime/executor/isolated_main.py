@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, InvalidAgent
+from coordq.runtime import logs
 from coordq.runtime.executor.context_clients import ContextClients
 from coordq.runtime.executor.executor import Executor
 from coordq.runtime.executor.isolated_process import LENGTH, frame
@@ -132,6 +133,8 @@ def main() -> None:
     sock = socket.socket(fileno=int(sys.argv[1]))
     sock.set_inheritable(False)
     job = _read_job(sock)
+    if job["logs"]:
+        logs.configure(**job["logs"], everything=True)
     BackgroundTasks.start_thread(_die_with_worker, sock)
     pipe = _ParentPipe(sock)
     try:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq.errors import InvalidAgent
 from coordq.progress import read_progress
+from coordq.runtime import logs
 from coordq.runtime.executor.outcomes import Crashed
 from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome
@@ -125,6 +126,7 @@ def _job(
         "url": isolation.url,
         "namespace": isolation.namespace,
         "shards": isolation.shards,
+        "logs": logs.configured,
     }
 
 

@@ -38,6 +38,7 @@ from coordq.work.handlers.control_exceptions import (
     Snooze,
     Suspended,
 )
+from coordq.work.handlers.middleware import AttemptError
 from coordq.work.handlers.type_codec import ResultNotJSON
 from coordq.work.limits.limit import encode_limit_name
 from coordq.work.spec import MAX_ATTEMPTS
@@ -210,6 +211,12 @@ def read_error(body: bytes) -> dict[str, str]:
     """Read what `error_body` wrote."""
     read: dict[str, str] = read_json(body)
     return read
+
+
+def attempt_error(outcome: TaskOutcome, error: BaseException) -> AttemptError:
+    """The stored error of a failed attempt, together with the exception that caused it."""
+    frames = error.__traceback__ and _own_frames(error.__traceback__)
+    return AttemptError(read_error(outcome.body), (type(error), error, frames))
 
 
 def _message(error: BaseException) -> str:

@@ -29,6 +29,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.errors import InvalidAgent
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 CallNext = Callable[[], Awaitable[Any]]
 Hook = Callable[..., Any]
+ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 
 _log: Final = logging.getLogger("coordq.middleware")
 
@@ -58,6 +60,18 @@ class OutgoingTask:
     def set_header(self, name: str, value: str) -> None:
         """Add a short text that the handler finds in `ctx.headers`."""
         self.options["headers"] = {**(self.options.get("headers") or {}), name: value}
+
+
+class AttemptError(dict[str, str]):
+    """The error of an attempt as it is stored: "type", "message", "traceback" and "reason"."""
+
+    def __init__(self, stored: Mapping[str, str], exc_info: ExcInfo) -> None:
+        super().__init__(stored)
+        self.exc_info = exc_info
+        """The exception as `logging` takes it. Its traceback begins in the application's code."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)  # a traceback cannot be copied
 
 
 class Middleware:
@@ -96,13 +110,13 @@ class Middleware:
     def after_skip(self, ctx: Context, signal: ControlException) -> Any:
         """Runs instead of the handler when a `before_run` raised a control exception."""
 
-    def on_retry(self, ctx: Context, *, error: Mapping[str, str], delay: float) -> Any:
+    def on_retry(self, ctx: Context, *, error: AttemptError, delay: float) -> Any:
         """Runs when the task will be tried again in `delay` seconds."""
 
     def on_suspend(self, ctx: Context, *, wait: Suspended) -> Any:
         """Runs when the task has to wait; its handler will run again from its start."""
 
-    def on_dead_letter(self, ctx: Context, *, error: Mapping[str, str]) -> Any:
+    def on_dead_letter(self, ctx: Context, *, error: AttemptError) -> Any:
         """Runs when the task becomes a dead letter."""
 
     def on_cancel(self, ctx: Context) -> Any:
