@@ -26,7 +26,7 @@ from coordq.durations import format_duration
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.errors import CoordqError
 from coordq.ids import shard_of
-from coordq.runtime import logs
+from coordq.runtime import exit_deadline, logs
 from coordq.runtime.executor.breaker_reporter import BreakerReporter
 from coordq.runtime.executor.builtin_tasks import builtin
 from coordq.runtime.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
@@ -56,6 +56,10 @@ ORPHAN_S: Final = 0.7
 """How long a child whose parent has died waits for its cancelled handlers."""
 STOP_S: Final = 5.0
 """How long a child that is told to stop waits for its cancelled handlers."""
+ORPHAN_EXIT_S: Final = 5.0
+"""So long after its parent's death a child exits, whatever it does."""
+TERM_EXIT_S: Final = 10.0
+"""So long after TERM and the drain timeout a child exits; a parent that ends kills it earlier."""
 PROBE_PAUSE_S: Final = 0.05
 MEMORY_CHECK_TICKS: Final = 4
 """Ticks between two checks of the memory."""
@@ -96,13 +100,12 @@ class ChildMain:
         self._parent = await IPCConnection.open(sock)
         self._background.start(self._listen())
         self._watch_signals()
-        settings = self._settings
-        self._engine = await open_async_engine(
-            settings.url,
-            namespace=settings.namespace,
-            redis_timeout_s=None,
-            name=f"coordq:{self._name}",
-        )
+        engine = await self._connect()
+        if engine is None:
+            self._parent.send({"event": "bye"})
+            await self._parent.flush()
+            return 0
+        self._engine = engine
         try:
             self._schedules = declared_schedules(self._agents)
             await self._set_up(self._engine)
@@ -119,6 +122,28 @@ class ChildMain:
             await self._closing.wait()
             await self._drain()
         return await self._close()
+
+    async def _connect(self) -> AsyncEngine | None:
+        """Wait for Redis, however long it takes; None if the child is told to end before."""
+        try:
+            async with asyncio.timeout(None) as limit:
+
+                async def give_up() -> None:
+                    await self._closing.wait()
+                    limit.reschedule(0)
+
+                watching = self._background.start(give_up())
+                try:
+                    return await open_async_engine(
+                        self._settings.url,
+                        namespace=self._settings.namespace,
+                        redis_timeout_s=None,
+                        name=f"coordq:{self._name}",
+                    )
+                finally:
+                    watching.cancel()
+        except TimeoutError:
+            return None
 
     async def _set_up(self, engine: AsyncEngine) -> None:
         settings = self._settings
@@ -206,7 +231,12 @@ class ChildMain:
         loop = asyncio.get_running_loop()
         # A terminal sends INT to the whole process group; the parent decides what follows.
         loop.add_signal_handler(signal.SIGINT, lambda: None)
-        loop.add_signal_handler(signal.SIGTERM, self._retire, "it was asked to end")
+        loop.add_signal_handler(signal.SIGTERM, self._on_term)
+        exit_deadline.set_on_signal(signal.SIGTERM, self._settings.drain_timeout_s + TERM_EXIT_S)
+
+    def _on_term(self) -> None:
+        self._retire("it was asked to end")
+        asyncio.get_running_loop().call_later(self._settings.drain_timeout_s, self._stopping.set)
 
     async def _listen(self) -> None:
         async for message in self._parent.messages():
@@ -390,6 +420,7 @@ def main(argv: list[str]) -> int:
     start = ipc.receive(sock)
     if start is None:
         return 0
+    exit_deadline.set_on_parent_exit(start["parent_pid"], ORPHAN_EXIT_S)
     settings = WorkerSettings.from_dict(start["settings"])
     log_name = start["log_name"]
     logs.configure(log_name, form=settings.log_format, level=settings.log_level, everything=True)

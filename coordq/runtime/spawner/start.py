@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 import socket
@@ -11,6 +10,7 @@ from coordq.errors import InvalidFleetFile
 from coordq.fleet.fleet_file import FleetFile
 from coordq.fleet.fleet_file_fields import NAME_MAX
 from coordq.runtime import logs
+from coordq.runtime.main_process import run_main
 from coordq.runtime.spawner.launch_spec import FleetSettings, launch_specs
 from coordq.runtime.spawner.spawner import Spawner
 
@@ -33,7 +33,7 @@ def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
     logs.configure(
         shared.fleet, form=shared.log_format, level=shared.log_level, everything=False, role="fleet"
     )
-    return asyncio.run(Spawner(shared, launch_specs(fleet, shared)).run())
+    return run_main(Spawner(shared, launch_specs(fleet, shared)).run())
 
 
 def check_targets(fleet: FleetFile, shared: FleetSettings) -> None:

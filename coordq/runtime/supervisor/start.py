@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from coordq.runtime import logs
+from coordq.runtime.main_process import run_main
 from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.supervisor import Supervisor
 from coordq.runtime.worker.settings import unique_name
@@ -26,4 +25,4 @@ def run_supervisor(settings: SupervisorSettings) -> int:
         everything=False,
         role="supervisor",
     )
-    return asyncio.run(Supervisor(settings, name=name).run())
+    return run_main(Supervisor(settings, name=name).run())

@@ -14,6 +14,7 @@ from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.fleet.election import LeaderCandidate
+from coordq.runtime import exit_deadline
 from coordq.runtime.health_server import HealthServer
 from coordq.runtime.supervisor.backlog_endpoint import BacklogEndpoint
 from coordq.runtime.supervisor.leader_election import LeaderElection
@@ -21,6 +22,7 @@ from coordq.runtime.supervisor.service_list import services
 from coordq.runtime.supervisor.service_stats import ServiceStats
 from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
+from coordq.runtime.worker.shutdown import CLOSE_S
 from coordq.runtime.worker.spawner_link import SpawnerLink
 
 REDIS_TIMEOUT_S: Final = 1.0
@@ -93,6 +95,7 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._on_signal, number)
+            exit_deadline.set_on_signal(number, CLOSE_S)
         SpawnerLink(self._settings.spawner_fds, on_exit=self._on_spawner_exit).watch()
 
     def _on_spawner_exit(self) -> None:

@@ -171,6 +171,8 @@ class ChildPool:
         self._exited.add(child, exited=True)
         child.close()
         self.children.remove(child)
+        if self.closing:
+            self._on_change()  # before the release, which waits for Redis without a limit
         if not clean and not child.load_error:
             tasks = f"{len(claims)} task{'' if len(claims) == 1 else 's'}"
             how = describe_exit(code)

@@ -13,6 +13,7 @@ from typing import Any
 
 from coordq import clock, settings
 from coordq.background_tasks import BackgroundTasks
+from coordq.runtime.main_process import awaited_pids
 from coordq.runtime.worker.ipc import IPCConnection, Message
 from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.shared_claim_table import (
@@ -81,7 +82,8 @@ class ChildProcess:
         theirs.close()
         child._ipc = await IPCConnection.open(ours)
         log_name = f"{worker}/{index}"
-        child.send({"do": "start", "settings": settings.to_dict(), "log_name": log_name})
+        start = {"settings": settings.to_dict(), "log_name": log_name, "parent_pid": os.getpid()}
+        child.send({"do": "start", **start})
         return child
 
     @property
@@ -179,11 +181,14 @@ def _start(command: list[str], inherited: tuple[int, ...]) -> subprocess.Popen[b
 
 async def wait_for_exit(process: subprocess.Popen[bytes]) -> int:
     """Wait until a process has exited; returns the exit code, negative for a signal."""
+    awaited_pids.add(process.pid)
     try:
         await _wait_readable(os.pidfd_open(process.pid))
     except (AttributeError, OSError):  # not Linux, or one older than 5.3
         await _wait_in_thread(process)
-    return process.wait()
+    code = process.wait()
+    awaited_pids.discard(process.pid)
+    return code
 
 
 async def _wait_readable(fd: int) -> None:

@@ -20,9 +20,12 @@ from enum import IntEnum
 from typing import Final
 
 from coordq.durations import format_duration
+from coordq.runtime import exit_deadline
 
 STOP_S: Final = 8.0
 """How long children may take to give their claims back before they are killed."""
+CLOSE_S: Final = 7.0
+"""How long a process may take for its last calls to Redis, before it exits without them."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -53,6 +56,9 @@ class Shutdown:
         loop.add_signal_handler(signal.SIGTERM, self._on_signal, "TERM")
         loop.add_signal_handler(signal.SIGINT, self._on_signal, "INT")
         loop.add_signal_handler(signal.SIGQUIT, self.advance, ShutdownStage.KILLED, "QUIT")
+        for number in (signal.SIGTERM, signal.SIGINT):
+            exit_deadline.set_on_signal(number, sum(self._limits_s.values()) + CLOSE_S)
+        exit_deadline.set_on_signal(signal.SIGQUIT, CLOSE_S)
 
     def _on_signal(self, name: str) -> None:
         self.advance(ShutdownStage(min(self.stage + 1, ShutdownStage.KILLED)), name)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from coordq.runtime import logs
+from coordq.runtime.main_process import run_main
 from coordq.runtime.worker.settings import WorkerSettings, unique_name
 from coordq.runtime.worker.worker import Worker
 
@@ -19,4 +18,4 @@ def run_worker(settings: WorkerSettings) -> int:
     settings.check()
     name = unique_name(settings.name, default="worker")
     logs.configure(name, form=settings.log_format, level=settings.log_level, everything=False)
-    return asyncio.run(Worker(settings, name=name).run())
+    return run_main(Worker(settings, name=name).run())

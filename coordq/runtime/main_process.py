@@ -1,0 +1,51 @@
+"""Runs a worker, supervisor or spawner as the main program, also as process 1 of a container.
+
+Process 1 differs in two ways: the kernel drops the signals that it has no handler for, and every
+orphan becomes its child, which stays a zombie until it is reaped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any, Final
+
+from coordq.runtime import exit_deadline
+
+REAP_EVERY_S: Final = 0.5
+
+awaited_pids: Final[set[int]] = set()
+"""The children whose exit codes are awaited; they are not reaped here."""
+
+
+def run_main(main: Coroutine[Any, Any, int]) -> int:
+    """Run the main coroutine of a process, and return its exit code."""
+    if os.getpid() == 1:
+        # until `main` has connected and handles it; nothing has to be drained before
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+        threading.Thread(target=_reap_orphans, name="coordq-reaper", daemon=True).start()
+    try:
+        return asyncio.run(main)
+    finally:
+        exit_deadline.cancel()
+
+
+def _reap_orphans() -> None:
+    while True:
+        time.sleep(REAP_EVERY_S)
+        with suppress(ChildProcessError):
+            while (pid := _first_zombie()) and pid not in awaited_pids:
+                os.waitpid(pid, os.WNOHANG)
+
+
+def _first_zombie() -> int:
+    """The pid of a child that has exited, without reaping it; 0 if there is none."""
+    flags = os.WEXITED | os.WNOHANG | os.WNOWAIT
+    found = os.waitid(os.P_ALL, 0, flags) if sys.platform == "linux" else None
+    return found.si_pid if found else 0
