@@ -20,11 +20,23 @@ def requeue_tasks(
     The reply gives "ok", "missing" or "foreign" for each id, or the state from which it is not
     allowed.
     """
+    call = requeue_with_flows(ids, states=states)
+    return Call(
+        call.script, call.shard, call.args, lambda reply: [one for one, _ in call.read(reply)]
+    )
+
+
+def requeue_with_flows(
+    ids: Sequence[str], *, states: frozenset[TaskState]
+) -> Call[list[tuple[str, str]]]:
+    """Like `requeue_tasks`; each answer has the flow that has counted the task's end, or ""."""
     letters = "".join(sorted(state.letter for state in states))
 
-    def read(reply: Any) -> list[str]:
-        answers = [answer.decode() for answer in reply]
-        return [BY_LETTER[answer].value if answer in BY_LETTER else answer for answer in answers]
+    def read(reply: Any) -> list[tuple[str, str]]:
+        answers = [answer.decode(errors="replace").partition(" ") for answer in reply]
+        return [
+            (BY_LETTER[one].value if one in BY_LETTER else one, flow) for one, _, flow in answers
+        ]
 
     return Call("work/requeue_tasks", shard_of(ids[0]), (letters, *ids), read)
 

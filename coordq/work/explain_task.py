@@ -15,6 +15,10 @@ from coordq.work.queue import WorkerView
 from coordq.work.task import Task, TaskState
 
 _SHOWN_MAX: Final = 8
+_ADVICE: Final = {
+    "draining": " (shutting down: start another worker)",
+    "stalled": " (a handler blocks the event loop: `coordq workers dump-stacks NAME` logs where)",
+}
 WAITS_ITS_TURN: Final = "It waits its turn"
 """How the sentence begins when only other tasks are before it."""
 
@@ -63,9 +67,12 @@ def _explain_dead_letter(task: Task) -> str:
     error = task.error or {}
     reason = error.get("reason", "error")
     cause = f"{error.get('type', 'error')}: {_message(task)}"
+    flow = task.spec.flow
+    with_flow = f", or with the steps after it: `coordq flow retry {flow}`" if flow else ""
     return (
         f"It is a dead letter ({reason}) after {task.attempt} of {task.max_attempts} attempts and "
-        f"{task.crashes} crashes: {cause}. Retry it with `coordq dead-letter requeue {task.id}`."
+        f"{task.crashes} crashes: {cause}. Retry it with `coordq dead-letter requeue {task.id}`"
+        f"{with_flow}."
     )
 
 
@@ -118,23 +125,10 @@ def _explain_ready(task: Task, details: TaskDetails, workers: Sequence[WorkerVie
     queue = details.queue
     if queue.paused:
         return f"Queue {task.queue!r} is paused. Resume it with `coordq queue resume {task.queue}`."
-    if not workers:
-        return "No worker is alive. Start one with `coordq worker`."
+    if unserved := explain_unserved(task.queue, task.spec.route, workers):
+        return unserved
     serving = [worker for worker in workers if task.queue in _queues_of(worker)]
-    if not serving:
-        served = _list_some(sorted({name for worker in workers for name in _queues_of(worker)}))
-        return (
-            f"No live worker serves queue {task.queue!r}: the {len(workers)} alive serve {served}."
-        )
-    with_handler = [worker for worker in serving if task.name in (*BUILTIN, *_task_names(worker))]
-    if not with_handler:
-        return (
-            f"No live worker on queue {task.queue!r} knows a task named {task.name!r}: they know "
-            f"{_list_some(sorted({name for worker in serving for name in _task_names(worker)}))}."
-        )
-    able = [worker for worker in with_handler if task.name in BUILTIN or _can_run(worker, task)]
-    if not able:
-        return f"No live agent that knows {task.name!r} {_requirements(task)}."
+    able = [worker for worker in serving if _can_run(worker, task)]
     return (
         _explain_limit(details.limit_wait)
         if details.limit_wait
@@ -142,10 +136,41 @@ def _explain_ready(task: Task, details: TaskDetails, workers: Sequence[WorkerVie
     )
 
 
+def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> str:
+    """Explains why none of the live workers can run tasks of a queue and route; "" if one can."""
+    if not workers:
+        return "No worker is alive. Start one with `coordq worker`."
+    serving = [worker for worker in workers if queue in _queues_of(worker)]
+    if not serving:
+        served = _list_some(sorted({name for worker in workers for name in _queues_of(worker)}))
+        return f"No live worker serves queue {queue!r}: the {len(workers)} alive serve {served}."
+    if any(_serves_route(worker, route) for worker in serving):
+        return ""
+    task_name, _, requirement = route.partition("@")
+    known = {name for worker in serving for name in _task_names(worker)}
+    if task_name not in known:
+        return (
+            f"No live worker on queue {queue!r} knows a task named {task_name!r}: they know "
+            f"{_list_some(sorted(known))}."
+        )
+    return f"No live agent that knows {task_name!r} {_requirements(requirement)}."
+
+
+def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
+    names: dict[str, list[str]] = {}
+    for worker in able:
+        names.setdefault(str(worker.info.get("state")), []).append(worker.name)
+    causes = "; ".join(
+        f"{_list_some(found)} {'is' if len(found) == 1 else 'are'} {state}{_ADVICE.get(state, '')}"
+        for state, found in sorted(names.items())
+    )
+    return f"The workers that can do it are not taking new tasks: {causes}."
+
+
 def _explain_position(task: Task, details: TaskDetails, able: Sequence[WorkerView]) -> str:
     accepting = [worker for worker in able if worker.info.get("state", "running") == "running"]
     if not accepting:
-        return f"The {len(able)} workers that can do it are draining: they take no new tasks."
+        return _explain_not_accepting(able)
     slots = sum(int(worker.info.get("slots", 0)) for worker in accepting)
     busy = sum(int(worker.info.get("running", 0)) for worker in accepting)
     position = "it is the next"
@@ -210,12 +235,13 @@ def _explain_share(task: Task, tenant: TenantPosition) -> str:
     return f"{sentence}; about {first} tasks start first."
 
 
-def _requirements(task: Task) -> str:
+def _requirements(requirement: str) -> str:
+    role, *capabilities = requirement.split("+")
     parts = []
-    if task.spec.role:
-        parts.append(f"has the role {task.spec.role!r}")
-    if task.spec.capabilities:
-        parts.append(f"has all of the capabilities {', '.join(task.spec.capabilities)}")
+    if role:
+        parts.append(f"has the role {role!r}")
+    if capabilities:
+        parts.append(f"has all of the capabilities {', '.join(capabilities)}")
     return " and ".join(parts)
 
 
@@ -238,9 +264,13 @@ def _list_field(agent: dict[str, object], key: str) -> list[object]:
 
 
 def _can_run(worker: WorkerView, task: Task) -> bool:
-    return any(
+    return _serves_route(worker, task.spec.route)
+
+
+def _serves_route(worker: WorkerView, route: str) -> bool:
+    return route.partition("@")[0] in BUILTIN or any(
         can_serve(
-            task.spec.route,
+            route,
             {str(name) for name in _list_field(agent, "tasks")},
             str(agent.get("role", "")),
             {str(item) for item in _list_field(agent, "capabilities")},

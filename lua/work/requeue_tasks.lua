@@ -7,7 +7,8 @@ ARGV[1]  from      states that may be requeued, of d, s, f and c
 ARGV[2...]         ids, at most 500
 
 Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not written by coordq), or
-                        the letter of the state that does not allow it
+                        the letter of the state that does not allow it; "ok <flow>" for a step whose end
+                        its flow has counted already
 
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its version grows, and its
 old fences are refused. It continues at its last checkpoint, and repeats waits that failed. Tasks that waited for it
@@ -62,7 +63,8 @@ for i = 2, #ARGV do
     results[i - 1] = task.state
   else
     requeue(task)
-    results[i - 1] = 'ok'
+    local flow = string.find(task.flags, 'z', 1, true) and option(task, 'f')
+    results[i - 1] = flow and 'ok ' .. flow or 'ok'
   end
 end
 write_counters()

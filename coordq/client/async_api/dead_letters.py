@@ -33,6 +33,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
     ) -> int:
         """Makes dead letters ready again. Returns their number.
 
+        A step of a flow runs by itself; a logged warning says that `flows.retry` does the rest.
         Selects by ids, by queue and task name, or takes `everything`; at most `limit`.
         Raises InvalidOption without any selection.
         """

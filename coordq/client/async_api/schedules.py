@@ -61,7 +61,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
             schedules.add(self._shards, schedule, paused=paused, may_replace=replace)
         )
         if view.warning:
-            _log.warning("schedule %s is %s. %s", name, view.change, view.warning)
+            _log.warning("schedule %s: %s", name, view.warning)
         return view
 
     async def list(self) -> builtins.list[ScheduleView]:

@@ -206,7 +206,10 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await self._engine.run(cancel.cancel_task(task_id, reason=arguments.reason(reason)))
 
     async def retry(self, task_id: str) -> Task:
-        """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict."""
+        """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
+
+        A step of a flow runs by itself; a logged warning says that `flows.retry` does the rest.
+        """
         return await self._run(tasks.retry_task(task_id))
 
     async def claim(

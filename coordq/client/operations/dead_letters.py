@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from coordq.client.operations.operation import Operation, RedisCommand
+from coordq.client.operations.requeue import requeue_and_warn
 from coordq.client.operations.tasks import by_shard, list_tasks
 from coordq.work import dead_letters
 from coordq.work.task import TaskState
@@ -28,9 +29,7 @@ def requeue(ids: Sequence[str]) -> Operation[int]:
     """Makes those of `ids` ready again that are dead letters. Returns their number."""
     done = 0
     for group in by_shard(ids):
-        answers: list[str] = yield dead_letters.requeue_tasks(
-            group, states=frozenset({TaskState.FAILED})
-        )
+        answers = yield from requeue_and_warn(group, states=frozenset({TaskState.FAILED}))
         done += answers.count("ok")
     return done
 

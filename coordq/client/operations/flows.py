@@ -134,7 +134,8 @@ def flow_failed(view: FlowView) -> FlowFailed:
     was = "was cancelled" if view.state == TaskState.CANCELLED else f"has {view.state}"
     ending = f"{was}{because}".removesuffix(".")
     return FlowFailed(
-        f"Flow {view.name!r} ({view.id}) {ending}. See `coordq flow show {view.id}`.",
+        f"Flow {view.name!r} ({view.id}) {ending}. See `coordq flow show {view.id}`. "
+        f"Continue it with `coordq flow retry {view.id}`.",
         id=view.id,
         state=view.state,
         failed={step.key: step.error for step in failures},

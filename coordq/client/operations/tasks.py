@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
 from coordq.client.operations.operation import BLOCK_S, PAGE, Operation, RedisCommand, chunks
+from coordq.client.operations.requeue import requeue_and_warn
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import Call, blocking
@@ -210,7 +211,7 @@ def read_logs(namespace: str, task_id: str) -> Operation[list[str]]:
 def retry_task(task_id: str) -> Operation[Task]:
     """Makes a failed, cancelled or scheduled task ready. Raises TaskNotFound, Conflict."""
     queries.check_task_id(task_id)
-    (answer,) = yield dead_letters.requeue_tasks([task_id])
+    (answer,) = yield from requeue_and_warn([task_id], dead_letters.RETRYABLE)
     if answer in {"missing", "foreign"}:
         raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
     if answer != "ok":

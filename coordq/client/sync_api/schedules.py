@@ -60,7 +60,7 @@ class SchedulesAPI(APIBase):
         schedule = build_schedule(name, task, args, options)
         view = self._run(schedules.add(self._shards, schedule, paused=paused, may_replace=replace))
         if view.warning:
-            _log.warning("schedule %s is %s. %s", name, view.change, view.warning)
+            _log.warning("schedule %s: %s", name, view.warning)
         return view
 
     def list(self) -> builtins.list[ScheduleView]:

@@ -205,7 +205,10 @@ class TasksAPI(APIBase):
         return self._engine.run(cancel.cancel_task(task_id, reason=arguments.reason(reason)))
 
     def retry(self, task_id: str) -> Task:
-        """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict."""
+        """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
+
+        A step of a flow runs by itself; a logged warning says that `flows.retry` does the rest.
+        """
         return self._run(tasks.retry_task(task_id))
 
     def claim(self, task_id: str, *, expected_version: int | None = None, claimant: str) -> Claim:

@@ -23,12 +23,16 @@ def check_workers(client: Client) -> Iterator[DoctorFinding]:
 
     key = keys.workers(keys.root(client.namespace, 0))
     known = {name.decode() for name in client.engine.execute(0, "ZRANGE", key, 0, -1)}
-    alive = {worker.name for worker in client.workers.list()}
+    workers = client.workers.list()
+    alive = {worker.name for worker in workers}
     gone = sorted(known - alive)
     message = f"{pluralize(len(alive), 'worker')} running"
     if gone:
         message += f"; {len(gone)} ended without notice: {join_names(gone)}"
     grade: Grade = "ok" if alive else "info"
+    if stalled := [worker.name for worker in workers if worker.info.get("state") == "stalled"]:
+        message += f"; stalled: {join_names(stalled)}. Run: coordq workers dump-stacks NAME"
+        grade = "warn"
     yield finding("workers", grade, message, alive=len(alive), gone=gone)
 
 

@@ -44,6 +44,7 @@ from coordq.runtime.listeners.message_consumer import MessageConsumer
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import ipc
 from coordq.runtime.worker.agent_counters import AgentCounterTable
+from coordq.runtime.worker.example_command import example_command
 from coordq.runtime.worker.ipc import IPCConnection, Message
 from coordq.runtime.worker.recycling import RecyclingLimits
 from coordq.runtime.worker.settings import CLAIMANTS, WorkerSettings
@@ -223,6 +224,7 @@ class ChildMain:
             "profiles": profiles,
             "queues": queues,
             "schedules": self._schedules,
+            "example": example_command(self._agents, queues) if self._settings.reload else "",
         }
 
     # -- messages from the parent --------------------------------------------------------------

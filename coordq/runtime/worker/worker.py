@@ -62,6 +62,7 @@ class Worker:
             done=lambda: self._shutdown.advance(ShutdownStage.DRAINING, "nothing left to do")
         )
         self._health = HealthServer(self._health_status)
+        self._example = ""
         self._files: reload.Snapshot = {}
         self._engine: AsyncEngine
         self._child_pool: ChildPool
@@ -184,6 +185,9 @@ class Worker:
         match message.get("event"):
             case "ready":
                 self._log_agents(child)
+                if message["example"] not in ("", self._example):
+                    self._example = message["example"]
+                    _log.info("Try: %s", self._example)
                 both = zip(message["agents"], message["profiles"], strict=True)
                 self._registrar.update(agent | profile for agent, profile in both)
                 self._schedules.update(message["schedules"], message["agents"])

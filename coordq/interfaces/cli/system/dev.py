@@ -72,7 +72,8 @@ def dev_command(
         _running(command, environment) as worker,
     ):
         print_text(f"coordq dev: {', '.join(found)} on {cli.client.engine.address.shown}", err=True)
-        print_text("Try: coordq enqueue echo text=hi --wait      Ctrl-C ends all.", err=True)
+        same = " Give other commands the same --url and --namespace."
+        print_text("Ctrl-C ends all." + (same if cli.url or cli.namespace else ""), err=True)
         code = _watch(worker, supervisor, cli.client)
     raise click.exceptions.Exit(code)
 
@@ -113,7 +114,8 @@ def _running(command: list[str], environment: dict[str, str]) -> Iterator[Proces
         [sys.executable, "-P", "-m", "coordq", *command],
         env=environment,
         stdin=subprocess.DEVNULL,
-        stderr=subprocess.PIPE,
+        stdout=subprocess.PIPE,  # the live view would overwrite what handlers print
+        stderr=subprocess.STDOUT,
         text=True,
         errors="backslashreplace",
         start_new_session=True,
@@ -126,7 +128,7 @@ def _running(command: list[str], environment: dict[str, str]) -> Iterator[Proces
 
 def _environment(cli: GlobalOptions, client: Client) -> dict[str, str]:
     """The environment for processes that use the same Redis and namespace."""
-    chosen = {"COORDQ_NAMESPACE": client.namespace}
+    chosen = {"COORDQ_NAMESPACE": client.namespace, "PYTHONUNBUFFERED": "1"}
     if cli.url:
         chosen["COORDQ_URL"] = cli.url
     return settings.environment(**chosen)
@@ -184,8 +186,8 @@ def _relay_in_thread(process: Process, print_line: PrintLine) -> Thread:
 
 def _relay(process: Process, print_line: PrintLine) -> None:
     """Print the lines of a process until it ends."""
-    assert process.stderr is not None
-    for line in process.stderr:
+    assert process.stdout is not None
+    for line in process.stdout:
         print_line(printable(line.rstrip("\n"), keep="\t"))
 
 

@@ -33,6 +33,7 @@ def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
             (f"{one.grade:<4} {one.check}", Cell(one.message, _STYLES[one.grade]))
             for one in findings
         )
-        print_text("There are problems." if problem else "No problems found.", err=True)
+        otherwise = "There are warnings." if "warn" in grades else "No problems found."
+        print_text("There are problems." if problem else otherwise, err=True)
     if problem:
         raise PartialFailure(1)

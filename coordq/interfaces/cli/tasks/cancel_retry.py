@@ -11,6 +11,9 @@ from coordq.errors import CoordqError
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import PartialFailure, report
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import (
+    printing_warnings,
+)
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.views.table import print_json, print_text
 
@@ -52,7 +55,8 @@ def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
         task = client.tasks.retry(task_id)
         return task.state.value, {"state": task.state.value, "worker": None}
 
-    _for_each(cli, ids, retry)
+    with printing_warnings(cli):
+        _for_each(cli, ids, retry)
 
 
 def _for_each(

@@ -5,6 +5,9 @@ from __future__ import annotations
 from coordq.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import (
+    printing_warnings,
+)
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import (
     AT_ONCE_MAX,
@@ -54,9 +57,10 @@ def dead_letter_requeue(
 ) -> None:
     """Run dead letters again, with all their attempts; at most 10,000 at once."""
     check_selection(ids, filtered=all or bool(queue or name))
-    requeued = cli.client.dead_letters.requeue(
-        *ids, queue=queue, name=name, everything=all, limit=AT_ONCE_MAX
-    )
+    with printing_warnings(cli):
+        requeued = cli.client.dead_letters.requeue(
+            *ids, queue=queue, name=name, everything=all, limit=AT_ONCE_MAX
+        )
     print_changed(cli, "requeued", requeued, ids)
 
 

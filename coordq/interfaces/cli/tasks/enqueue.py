@@ -8,6 +8,10 @@ import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import (
+    explaining_wait,
+    why_task_waits,
+)
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.task_arguments import read_arguments
@@ -69,7 +73,8 @@ def enqueue_command(
     handle = cli.client.tasks.enqueue(name, arguments, **options)
     answer: dict[str, Any] = {"id": handle.id, "created": handle.created}
     if wait or wait_timeout is not None:
-        result = handle.result(wait_timeout)
+        with explaining_wait(cli, why_task_waits, handle.id):
+            result = handle.result(wait_timeout)
         cli.print({**answer, "result": result}, *value_text(result).split("\n"))
         return
     if not handle.created and not cli.json:

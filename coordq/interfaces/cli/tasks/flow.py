@@ -9,6 +9,10 @@ import click
 
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import (
+    explaining_wait,
+    why_flow_waits,
+)
 from coordq.interfaces.cli.param_types import DURATION, PAIR
 from coordq.interfaces.cli.shared_options import confirm, limit_option, yes_option
 from coordq.interfaces.views.flows import (
@@ -84,7 +88,8 @@ def flow_run(
     flow = _read(file, set)
     handle = cli.client.flows.run(flow, force=force, durability=durability)
     if wait or wait_timeout is not None:
-        results = handle.result(wait_timeout)
+        with explaining_wait(cli, why_flow_waits, handle.id):
+            results = handle.result(wait_timeout)
         cli.print({"id": handle.id, "results": results}, *value_text(results).split("\n"))
     else:
         cli.print({"id": handle.id}, handle.id)

@@ -9,6 +9,10 @@ import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import (
+    explaining_wait,
+    why_task_waits,
+)
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.views.table import (
@@ -129,7 +133,8 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
 
     The exit code is 1 if the task failed or was cancelled.
     """
-    result = cli.client.tasks.result(task_id, timeout=timeout)
+    with explaining_wait(cli, why_task_waits, task_id):
+        result = cli.client.tasks.result(task_id, timeout=timeout)
     cli.print({"id": task_id, "result": result}, *value_text(result).split("\n"))
 
 

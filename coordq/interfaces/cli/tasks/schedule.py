@@ -9,6 +9,9 @@ import click
 
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import (
+    printing_warnings,
+)
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION, LOCAL_TIME
 from coordq.interfaces.cli.task_arguments import read_arguments
@@ -73,18 +76,15 @@ def schedule_add(
     NAME is the name of the schedule. Adding the same schedule again changes nothing. KEY=VALUE is
     an argument, as in `coordq enqueue`.
     """
-    import logging
-
-    logging.getLogger("coordq.schedules").addHandler(logging.NullHandler())  # printed below
     options = to_options(chosen)
     arguments = read_arguments(pairs, args)
-    view = cli.client.schedules.add(
-        name, task, arguments, paused=paused, replace=replace, **options
-    )
+    with printing_warnings(cli):
+        view = cli.client.schedules.add(
+            name, task, arguments, paused=paused, replace=replace, **options
+        )
     next_runs = cli.client.schedules.next_runs(name, 1)
     text = f"schedule {name} is {view.change}; {_next_run(view, next_runs)}"
     cli.print({**view.to_json(), "change": view.change}, text)
-    _print_warnings(cli, view)
 
 
 @schedule_command.command("list")

@@ -1,0 +1,90 @@
+"""What commands say on stderr beside their result: why they still wait, and warnings."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from threading import Event, Thread
+from typing import TYPE_CHECKING, Final
+
+from coordq.errors import CoordqError
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.views.table import print_text
+from coordq.interfaces.views.text_format import json_text
+
+if TYPE_CHECKING:
+    from coordq.client.client import Client
+
+FIRST_CHECK_S: Final = 1.5
+CHECK_MAX_S: Final = 15.0
+_AMOUNTS: Final = re.compile(r"(\d[\w.]*\s*)+")
+
+Explain = Callable[["Client", str], str]
+
+
+@contextmanager
+def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Iterator[None]:
+    """Prints why a task or flow is not running while the block waits; each new reason once.
+
+    It prints nothing with --json, where programs read stderr as the error.
+    """
+    client, done = cli.client, Event()
+
+    def watch() -> None:
+        pause_s, last = FIRST_CHECK_S, ""
+        while not cli.json and not done.wait(pause_s):
+            pause_s = min(pause_s * 1.5, CHECK_MAX_S)
+            with suppress(CoordqError):  # the wait itself reports it
+                reason = explain(client, subject)
+                if reason and (kind := _AMOUNTS.sub("", reason)) != last and not done.is_set():
+                    last = kind
+                    print_text(f"coordq: waiting for {subject}: {reason}", err=True)
+
+    thread = Thread(target=watch, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join(1.0)
+
+
+def why_task_waits(client: Client, task_id: str) -> str:
+    """Returns why a task is not running; "" if it runs or has ended."""
+    task = client.tasks.get(task_id)
+    if task.state.ended or (task.state == "running" and (task.lease_left_ms or 0) > 0):
+        return ""
+    return client.tasks.why(task_id)
+
+
+def why_flow_waits(client: Client, flow_id: str) -> str:
+    """Returns why the step that has waited longest is not running; "" while any step runs."""
+    steps = [one for one in client.flows.get(flow_id).steps if not one.ended]
+    steps = [one for one in steps if one.state != "waiting"]
+    if not steps or any(one.state == "running" for one in steps):
+        return ""
+    oldest = min(steps, key=lambda one: one.since_ms)
+    return f"step {oldest.key}: {client.tasks.why(oldest.id)}"
+
+
+class _WarningPrinter(logging.Handler):
+    def __init__(self, *, as_json: bool) -> None:
+        super().__init__(logging.WARNING)
+        self._as_json = as_json
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = record.getMessage()
+        print_text(json_text({"warning": text}) if self._as_json else f"coordq: {text}", err=True)
+
+
+@contextmanager
+def printing_warnings(cli: GlobalOptions) -> Iterator[None]:
+    """Prints the warnings that the client logs within the block."""
+    logger, printer = logging.getLogger("coordq"), _WarningPrinter(as_json=cli.json)
+    logger.addHandler(printer)
+    try:
+        yield
+    finally:
+        logger.removeHandler(printer)

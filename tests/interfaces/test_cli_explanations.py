@@ -1,0 +1,143 @@
+"""When nothing happens, commands say why, and what to do."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coordq import Client, Flow
+from coordq.errors import FlowFailed
+from coordq.work.heartbeat import HeartbeatRequest, heartbeat
+from tests.interfaces.conftest import Shell, end
+from tests.interfaces.test_cli_init_worker_dev_top import running
+
+PRINTING = """
+from coordq import Agent
+agent = Agent("mailer")
+
+@agent.task(queue="mail")
+def send(to: str, copies: int, tags: list[str], urgent: bool = False) -> str:
+    print("sending to", to)
+    return "sent"
+"""
+
+
+def add_worker(client: Client, name: str = "w", state: str = "running") -> None:
+    info = {"state": state, "queues": ["default"], "agents": [{"name": "a", "tasks": ["job"]}]}
+    request = HeartbeatRequest(name, info=json.dumps(info).encode(), lease_ms=600_000)
+    client.engine.run(heartbeat(0, request))
+
+
+def warnings(shell: Shell, check: str) -> str:
+    found = shell.json("doctor")["checks"]
+    return " ".join(o["message"] for o in found if (o["check"], o["grade"]) == (check, "warn"))
+
+
+def line_with(process: Any, text: str) -> str:
+    return str(next(line for line in process.stdout if text in line))
+
+
+@pytest.mark.parametrize("command", ["enqueue job --wait", "flow run flow.json --wait"])
+def test_a_wait_says_why_and_goes_on(
+    shell: Shell, client: Client, tmp_path: Path, command: str
+) -> None:
+    """Without it, a missing worker looks like a command that hangs."""
+    (tmp_path / "flow.json").write_text('{"name": "f", "tasks": {"a": {"task": "job"}}}')
+    with running(command.split(), shell, tmp_path) as process:
+        assert "No worker is alive" in line_with(process, "waiting for")
+        end(client, client.tasks.list(state="ready")[0].id, "succeeded")
+
+        assert process.wait(60) == 0
+
+
+def test_the_command_that_dev_suggests_works_and_prints_are_shown(
+    shell: Shell, tmp_path: Path
+) -> None:
+    """It has the required arguments and the queue; the handler does not flush."""
+    (tmp_path / "mailer.py").write_text(PRINTING)
+    with running(["dev", "mailer.py"], shell, tmp_path) as process:
+        command = line_with(process, "Try: coordq ").partition("Try: coordq ")[2]
+
+        assert shell.line(*shlex.split(command)) == "sent"
+        assert "sending to hi" in line_with(process, "sending")
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "reason"),
+    [
+        ("jbo", {}, "named 'jbo'"),
+        ("jbo", {"tenant": "acme"}, "named 'jbo'"),
+        ("jbo", {"delay": 3600}, "named 'jbo'"),
+        ("job", {"queue": "other"}, "serves queue 'other'"),
+        ("job", {"role": "writer"}, "role 'writer'"),
+        ("job", {"capabilities": ["gpu"]}, "capabilities gpu"),
+    ],
+)
+def test_doctor_finds_a_task_that_nobody_can_run(
+    shell: Shell, client: Client, name: str, options: dict[str, Any], reason: str
+) -> None:
+    """It does so behind a backlog of other tasks, and until the task is cancelled."""
+    add_worker(client)
+    client.tasks.enqueue_many([("job", {})] * 1200)
+    stuck = client.tasks.enqueue(name, **options)
+
+    assert reason in warnings(shell, "tasks")
+    assert "No problems" not in shell("doctor").stderr
+    stuck.cancel()
+    assert not warnings(shell, "tasks")
+
+
+def test_schedules_say_that_nobody_fires_or_runs_them(shell: Shell, client: Client) -> None:
+    """A paused schedule is not expected to fire."""
+    add_worker(client)
+    for command in ("add s jbo --every 1h", "list", "show s", "resume s"):
+        assert shell("schedule", *command.split()).stderr.count("coordq supervisor") == 1
+
+    assert re.search("No supervisor.*named 'jbo'", warnings(shell, "schedules"))
+    client.schedules.pause("s")
+    assert not warnings(shell, "schedules")
+
+
+def test_stalled_workers_are_not_called_draining(shell: Shell, client: Client) -> None:
+    """One needs a look at the handler, the other needs a new worker."""
+    task = client.tasks.enqueue("job")
+    add_worker(client, "one", "stalled")
+    assert "draining" not in client.tasks.why(task.id)
+
+    add_worker(client, "two", "draining")
+
+    assert re.search("two is draining.*one is stalled", client.tasks.why(task.id))
+    assert "stalled: one" in warnings(shell, "workers")
+
+
+@pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.parametrize(
+    "command", ["dead-letter requeue --all", "dead-letter requeue {} --json", "retry {}"]
+)
+def test_a_requeued_step_names_the_command_that_continues_its_flow(
+    shell: Shell, client: Client, command: str, others: int
+) -> None:
+    """That command works and does not repeat the step, also if the flow had not ended yet."""
+    flow = Flow("f")
+    flow.task("second", {"text": flow.task("first", max_attempts=1)})
+    for _ in range(others):
+        flow.task("other")
+    handle = client.flows.run(flow)
+    (first,) = client.tasks.list(state="ready", name="first")
+    end(client, first.id, "failed", "down")
+    advice = f"coordq flow retry {handle.id}"
+    assert advice in client.tasks.why(first.id)
+
+    assert advice in shell(*command.format(first.id).split()).stderr
+
+    for task in client.tasks.list(state="ready"):
+        end(client, task.id, "succeeded", "text")
+    with pytest.raises(FlowFailed, match=advice):
+        handle.result(60)
+    assert shell(*advice.split()[1:]).exit_code == 0
+    assert [task.name for task in client.tasks.list(state="ready")] == ["second"]
