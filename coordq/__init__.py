@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from coordq.blocking_waits import allow_blocking_waits as allow_blocking_waits
     from coordq.bus.consumer_group import ConsumerGroup as ConsumerGroup
     from coordq.bus.message import Message as Message
     from coordq.bus.session import SentTurn as SentTurn
@@ -101,6 +102,7 @@ _MODULE_OF = {
     "Topology": "coordq.fleet.topology.topology",
     "Turn": "coordq.bus.session_view",
     "advise_consensus": "coordq.fleet.consensus_advice",
+    "allow_blocking_waits": "coordq.blocking_waits",
     "connect": "coordq.client.client",
     "connect_async": "coordq.client.async_client",
     "new_id": "coordq.ids",

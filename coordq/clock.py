@@ -1,4 +1,4 @@
-"""Reads the time, as the only module besides ids. Leases depend on Redis's clock, never on this."""
+"""Reads the time, as the only module that does. Leases depend on Redis's clock, never on this."""
 
 from __future__ import annotations
 
@@ -7,8 +7,34 @@ from typing import Final
 
 monotonic: Final = time.monotonic
 """Seconds on a clock that never steps, for waiting and measuring."""
+SKEW_MAX_MS: Final = 250
+"""A clock that differs from Redis's by no more is taken as right."""
+
+_monotonic_offset_ms: int | None = None
+"""Redis's time minus the monotonic one; None while this machine's clock is right."""
 
 
 def now_ms() -> int:
     """Milliseconds since 1970 by this machine's clock, for display only."""
     return time.time_ns() // 1_000_000
+
+
+def redis_now_ms() -> int:
+    """Milliseconds since 1970 by the clock of the Redis that this process connected to last."""
+    offset_ms = _monotonic_offset_ms
+    if offset_ms is None:
+        return time.time_ns() // 1_000_000
+    return time.monotonic_ns() // 1_000_000 + offset_ms
+
+
+def follow_redis(redis_ms: int, *, asked_ms: int) -> bool:
+    """Note the time that Redis has just answered; true if `redis_now_ms` steps back because of it.
+
+    asked_ms: `now_ms` before the question.
+    """
+    global _monotonic_offset_ms  # noqa: PLW0603 - the clock is process-wide state
+    before_ms = redis_now_ms()
+    is_right = asked_ms - SKEW_MAX_MS <= redis_ms <= now_ms() + SKEW_MAX_MS
+    # not an offset to the wrong clock, which may be corrected at any time
+    _monotonic_offset_ms = None if is_right else redis_ms - time.monotonic_ns() // 1_000_000
+    return before_ms - redis_now_ms() > SKEW_MAX_MS

@@ -320,6 +320,10 @@ class WaitTimeout(CoordqError, TimeoutError):
     """The result did not arrive in time. The task continues; wait again."""
 
 
+class BlockingWait(CoordqError):
+    """A task tried to block on a task or flow that may need its slot. Use `ctx.wait_for`."""
+
+
 class TaskFailed(CoordqError):
     """The awaited task is a dead letter. Requeue or purge it. Facts: id, reason, error."""
 

@@ -18,9 +18,10 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import time
 from threading import Lock
 from typing import Final
+
+from coordq.clock import redis_now_ms
 
 SHARDS_MAX: Final = 1024
 _ALPHABET: Final = "0123456789abcdefghijklmnopqrstuv"
@@ -57,7 +58,7 @@ def new_id(shard: int = 0) -> str:
     has caught up.
     """
     global _last_ms, _random, _counter  # noqa: PLW0603 - the generator is process-wide state
-    now = time.time_ns() // 1_000_000
+    now = redis_now_ms()
     with _lock:
         if now > _last_ms:
             _last_ms, _random, _counter = now, int.from_bytes(os.urandom(6), "big") >> 4, 0
@@ -68,6 +69,13 @@ def new_id(shard: int = 0) -> str:
         else:
             _counter += 1
         return (_prefixes.get(shard) or _make_prefix(shard)) + _PAIRS[_counter]
+
+
+def forget_last_time() -> None:
+    """Let the next id have an earlier time than the last one, which came from a wrong clock."""
+    global _last_ms  # noqa: PLW0603 - the generator is process-wide state
+    with _lock:
+        _last_ms = 0
 
 
 def _reset_after_fork() -> None:
@@ -104,5 +112,5 @@ def shard_of(task_id: str) -> int:
 
 
 def created_ms(task_id: str) -> int:
-    """When a task was created, in milliseconds since 1970 by its producer's clock."""
+    """When a task was created, in milliseconds since 1970 by its producer's `redis_now_ms`."""
     return int(task_id[:9], 32)

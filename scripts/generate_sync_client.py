@@ -38,7 +38,7 @@ RULES = (
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r"\bAsync(?=[A-Z])", ""),
     (r"\basync client\b", "sync client"),
-    (r"\bfor one event loop\b", "which threads may share"),
+    (r"\bwhich event loops may share\b", "which threads may share"),
     (r"\basync_engine\b", "sync_engine"),
     (r"\basync_api\b", "sync_api"),
     (r"(?<=\w)_async\b", ""),

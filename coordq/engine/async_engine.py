@@ -1,4 +1,4 @@
-"""The async engine: the same calls, on one event loop.
+"""The async engine: the same calls, for event loops.
 
 Besides the pool for single calls there are dedicated connections, for blocking commands and for
 calls that must stay in order.
@@ -14,9 +14,11 @@ from typing import Any, Protocol, Self, TypeVar
 import redis
 import redis.asyncio as aredis
 
+from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.engine import fake, rejection, replication, schema
 from coordq.engine.call import Argument, Call, blocking
+from coordq.engine.loop_local import LoopLocal
 from coordq.engine.reconnect import retry_until_connected_async
 from coordq.engine.redis_errors import REPLACED, ConnectionLost, NoScriptError, closed, translate
 from coordq.engine.redis_url import RedisURL, parse
@@ -102,8 +104,25 @@ class AsyncRedisPyConnection:
         await self._connection.disconnect(nowait=True)
 
 
+class _ConnectionPool:
+    """The idle connections of one event loop, by shard."""
+
+    def __init__(self) -> None:
+        self.idle: dict[int, deque[AsyncServerConnection]] = {}
+        self.endpoints: dict[int, Endpoint] = {}
+        """The last known endpoint of each shard."""
+        self.free_calls = asyncio.Semaphore(CALLS_MAX)
+        self.closed = False
+
+    async def close(self) -> None:
+        self.closed = True
+        for idle in list(self.idle.values()):
+            while idle:
+                await idle.pop().close()
+
+
 class AsyncEngine:
-    """A namespace on a Redis server, for one event loop. Made by `open_async_engine`."""
+    """A namespace on a Redis server, for any event loop. Made by `open_async_engine`."""
 
     def __init__(self, address: RedisURL, *, redis_timeout_s: float | None, name: str) -> None:
         self.address = address
@@ -113,11 +132,8 @@ class AsyncEngine:
         self._name = name
         self._encoder = CommandEncoder(address.namespace)
         self._locator: ServerLocator | None = None
-        self._idle: dict[int, deque[AsyncServerConnection]] = {}
+        self._pools = LoopLocal(_ConnectionPool)
         self._outdated: set[int] = set()
-        self._endpoints: dict[int, Endpoint] = {}
-        """The last known endpoint of each shard."""
-        self._free_calls = asyncio.Semaphore(CALLS_MAX)
         self._closed = False
 
     async def run(self, call: Call[T]) -> T:
@@ -125,12 +141,13 @@ class AsyncEngine:
 
         Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, ScriptError.
         """
-        async with self._free_calls:
-            connection = self._borrow(call.shard)
+        pool = self._pools.get()
+        async with pool.free_calls:
+            connection = self._borrow(pool, call.shard)
             try:
                 return await connection.run(call)
             finally:
-                await self._give_back(connection)
+                await self._give_back(pool, connection)
 
     async def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
         """Run calls of any shards, a few at once; the results are in order."""
@@ -155,30 +172,31 @@ class AsyncEngine:
 
         timeout_s: how long a blocking command may block, on top of the usual reply timeout.
         """
-        connection = self._borrow(shard)
+        pool = self._pools.get()
+        connection = self._borrow(pool, shard)
         try:
             return await connection.execute(*command, timeout_s=timeout_s)
         finally:
-            await self._give_back(connection)
+            await self._give_back(pool, connection)
 
     async def dedicated(self, shard: int) -> DedicatedConnection:
         """A connection of its own to the server of `shard`. Close it after use."""
         return DedicatedConnection(self, shard, None)
 
-    def _borrow(self, shard: int) -> DedicatedConnection:
-        idle = self._idle.setdefault(shard, deque())
+    def _borrow(self, pool: _ConnectionPool, shard: int) -> DedicatedConnection:
+        idle = pool.idle.setdefault(shard, deque())
         return DedicatedConnection(self, shard, idle.pop() if idle else None)
 
-    async def _give_back(self, connection: DedicatedConnection) -> None:
-        if self._closed:  # during the call
+    async def _give_back(self, pool: _ConnectionPool, connection: DedicatedConnection) -> None:
+        if self._closed or pool.closed:  # during the call
             await connection.close()
         elif connection.connection is not None:
-            self._idle[connection.shard].append(connection.connection)
+            pool.idle[connection.shard].append(connection.connection)
             connection.connection = None
 
     async def close_idle(self, shard: int) -> None:
         """Close the idle connections of a shard: they lead to a server that was replaced."""
-        idle = self._idle.get(shard, deque())
+        idle = self._pools.get().idle.get(shard, deque())
         while idle:
             await idle.pop().close()
 
@@ -212,9 +230,9 @@ class AsyncEngine:
                 endpoint = self._locator.locate(shard)
             else:
                 endpoint = await asyncio.to_thread(self._locator.locate, shard, refresh=refresh)
-            if self._endpoints.get(shard) != endpoint:
+            if self._pools.get().endpoints.get(shard) != endpoint:
                 await self.close_idle(shard)  # the old server may never answer
-                self._endpoints[shard] = endpoint
+                self._pools.get().endpoints[shard] = endpoint
             options = connection_options(
                 endpoint.kind,
                 dict(endpoint.options),
@@ -251,7 +269,10 @@ class AsyncEngine:
 
     async def greet(self) -> None:
         """Check the server, and read the layout of the namespace."""
-        schema.check(await self.execute(0, "INFO"), self.address)
+        asked_ms = clock.now_ms()
+        info = await self.execute(0, "INFO")
+        schema.check(info, self.address)
+        schema.compare_clocks(info, asked_ms=asked_ms)
         self.shards = await self.run(schema.hello(self.address))
 
     async def close(self) -> None:
@@ -259,8 +280,7 @@ class AsyncEngine:
         if self._closed:
             return
         self._closed = True
-        for shard in list(self._idle):
-            await self.close_idle(shard)
+        await self._pools.close()
         if self._locator is not None:
             await asyncio.to_thread(self._locator.close)
 
@@ -407,7 +427,7 @@ async def open_async_engine(
     redis_timeout_s: float | None = 10.0,
     name: str = "coordq",
 ) -> AsyncEngine:
-    """Open a namespace for the running event loop; arguments and errors as in `open_engine`."""
+    """Open a namespace from an event loop; arguments and errors as in `open_engine`."""
     engine = AsyncEngine(
         parse(url, namespace=namespace), redis_timeout_s=redis_timeout_s, name=name
     )

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from coordq import clock
 from coordq.engine.call import Call
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import EvictionEnabled, SchemaMismatch, ServerTooOld
-from coordq.ids import SHARDS_MAX
+from coordq.ids import SHARDS_MAX, forget_last_time
 
 SCHEMA: Final = 2
 OLDEST_SERVER: Final = (6, 2)
@@ -47,6 +48,13 @@ def check(info: bytes, address: RedisURL) -> None:
             "would delete tasks. Run: redis-cli config set maxmemory-policy noeviction",
             policy=policy,
         )
+
+
+def compare_clocks(info: bytes, *, asked_ms: int) -> None:
+    """Let ids and ages follow the server's clock if ours is wrong. asked_ms: when INFO was sent."""
+    micros = read_info(info).get("server_time_usec", "")
+    if micros.isdecimal() and clock.follow_redis(int(micros) // 1000, asked_ms=asked_ms):
+        forget_last_time()
 
 
 def _number(text: Any) -> int | None:

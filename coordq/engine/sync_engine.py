@@ -11,10 +11,13 @@ import os
 import weakref
 from collections import deque
 from collections.abc import Iterable
+from contextlib import nullcontext
 from typing import Any, Protocol, Self, TypeVar
 
 import redis
 
+from coordq import clock
+from coordq.blocking_waits import while_blocked
 from coordq.engine import fake, rejection, replication, schema
 from coordq.engine.call import Argument, Call
 from coordq.engine.reconnect import retry_until_connected
@@ -137,7 +140,8 @@ class Engine:
 
         def execute_once(*, refresh: bool = True) -> Any:
             connection = self._get_connection(shard, refresh=refresh)
-            return self._round_trip(connection, shard, packed, str(command[0]), timeout_s)
+            with while_blocked.get()() if timeout_s else nullcontext():
+                return self._round_trip(connection, shard, packed, str(command[0]), timeout_s)
 
         try:
             return execute_once(refresh=False)
@@ -289,7 +293,10 @@ class Engine:
 
     def greet(self) -> None:
         """Check the server, and read the layout of the namespace."""
-        schema.check(self.execute(0, "INFO"), self.address)
+        asked_ms = clock.now_ms()
+        info = self.execute(0, "INFO")
+        schema.check(info, self.address)
+        schema.compare_clocks(info, asked_ms=asked_ms)
         self.shards = self.run(schema.hello(self.address))
 
     def drop_connections(self) -> None:

@@ -12,7 +12,6 @@ import math
 import os
 import signal
 import sys
-import threading
 import time
 from contextlib import suppress
 from functools import cache
@@ -20,6 +19,7 @@ from types import FrameType
 from typing import Final
 
 from coordq import clock
+from coordq.background_tasks import BackgroundTasks
 
 PARENT_CHECK_S: Final = 0.5
 _PR_SET_PDEATHSIG: Final = 1
@@ -49,7 +49,7 @@ def set_on_parent_exit(parent_pid: int, limit_s: float) -> None:
             time.sleep(PARENT_CHECK_S)
         _set(limit_s)
 
-    threading.Thread(target=watch, name="coordq-parent-check", daemon=True).start()
+    BackgroundTasks.start_thread(watch)
     if sys.platform == "linux":
         _set_alarm_on_parent_exit()
 

@@ -10,12 +10,12 @@ import asyncio
 import os
 import signal
 import sys
-import threading
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Final
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.runtime import exit_deadline
 
 REAP_EVERY_S: Final = 0.5
@@ -29,7 +29,7 @@ def run_main(main: Coroutine[Any, Any, int]) -> int:
     if os.getpid() == 1:
         # until `main` has connected and handles it; nothing has to be drained before
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-        threading.Thread(target=_reap_orphans, name="coordq-reaper", daemon=True).start()
+        BackgroundTasks.start_thread(_reap_orphans)
     try:
         return asyncio.run(main)
     finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
@@ -40,6 +40,8 @@ class Claim:
     """Whether an earlier run has saved something: see `checkpoints`."""
     saved_state: SavedState | None = None
     """What that is, once it was read."""
+    total_left_ms: int | None = field(default=None, compare=False)
+    """What was left of its total timeout at the claim, by Redis's clock; None: not known."""
 
     @property
     def name(self) -> str:
@@ -108,7 +110,7 @@ def can_serve(route: str, names: Collection[str], role: str, capabilities: Colle
 
 def read_claim(task_id: bytes, record: bytes) -> Claim:
     """Read the record of a task that was just claimed."""
-    status, spec, args, *_ = record.split(b"\n", 3)
+    status, spec, args, *more = record.split(b"\n", 3)
     version, fence, attempt, crashes, rest = status[1:].split(b" ", 4)
     text_id = task_id.decode()
     token = fence.decode()
@@ -122,7 +124,14 @@ def read_claim(task_id: bytes, record: bytes) -> Claim:
         args,
         f"{text_id}|{token}",
         not rest.endswith(b" -") and b"s" in rest.rpartition(b" ")[2],
+        total_left_ms=_total_left_ms(more[0]) if more else None,
     )
+
+
+def _total_left_ms(lines: bytes) -> int | None:
+    """Read the last line of a claimed record, unless that is the error of an earlier attempt."""
+    last = lines.rpartition(b"\n")[2]
+    return int(last) if last.isdigit() else None
 
 
 def read_claim_result(granted: list[bytes], wait_ms: int, more: int, routes: int) -> ClaimResult:

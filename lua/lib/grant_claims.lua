@@ -21,6 +21,15 @@ local function with_large_args(task, text)
   return string.sub(text, 1, #text - (#task.text - task.args_start) - 1) .. args
 end
 
+-- Adds a last line to the record of a task with a total timeout: how many ms of it are left.
+local function with_time_left(task, text)
+  local total_ms = task.options ~= '' and option(task, 'd')
+  if not total_ms then return text end
+  local ends = redis.pcall('ZSCORE', KEYS[1] .. 'due', 'y' .. task.id) -- must not fail, like reserve_fences
+  ends = type(ends) ~= 'table' and ends and tonumber(ends)
+  return text .. '\n' .. (ends and string.format('%.0f', math.max(0, ends - now)) or total_ms)
+end
+
 -- Removes the queue timeout of a task that starts, and counts it for its tenant.
 local function note_start(task, starts)
   if option(task, 'x') then redis.call('ZREM', KEYS[1] .. 'due', 'x' .. task.id) end
@@ -50,7 +59,7 @@ local function grant_claims(tasks, claimant, nonce, lease_ms)
     sets[2 * i - 1], sets[2 * i] = KEYS[1] .. 't:' .. task.id, text
     members[i] = task.id .. '|' .. task.fence
     leases[2 * i - 1], leases[2 * i] = expiry, members[i]
-    reply[2 * i - 1], reply[2 * i] = task.id, with_large_args(task, text)
+    reply[2 * i - 1], reply[2 * i] = task.id, with_time_left(task, with_large_args(task, text))
     if task.options ~= '' then note_start(task, starts) end
     add_event(task.id, 'running', task, worker)
   end
@@ -72,7 +81,7 @@ local function find_previous_grant(claimant, nonce)
     local task = load_record(id)
     if task and redis.call('ZSCORE', KEYS[1] .. 'lease', member) then
       reply[#reply + 1] = id
-      reply[#reply + 1] = with_large_args(task, task.text)
+      reply[#reply + 1] = with_time_left(task, with_large_args(task, task.text))
     end
   end
   return reply

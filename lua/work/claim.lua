@@ -11,6 +11,7 @@ ARGV[5]  queues    "queue queue ...", in order of preference
 ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends
 
 Returns  {{id, record, ...}, next_due_ms, more, routes}
+         record       with a total timeout it has one more line: the ms that are left of it
          next_due_ms  from now until something is due, -1 when nothing is scheduled
          more         1 when there may be more for this claimant right now
          routes       how many routes with requirements there are: when this changes, read them again

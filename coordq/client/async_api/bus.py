@@ -18,6 +18,7 @@ from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.batcher import AsyncBatcher
 from coordq.client.async_api.bus_dead_letters import AsyncBusDeadLettersAPI
 from coordq.client.async_api.causal_subscription import AsyncCausalSubscription
+from coordq.client.async_api.concurrency import per_loop
 from coordq.client.async_api.reply_waiter import AsyncReplyWaiter
 from coordq.client.async_api.subscription import AsyncSubscription
 from coordq.client.operations import bus, publish
@@ -44,8 +45,8 @@ class AsyncBusAPI(AsyncAPIBase):
         self.dead_letters = AsyncBusDeadLettersAPI(engine)
         self._routing = routing
         self._topology = topology
-        self._batcher = AsyncBatcher(engine, publish.PublishCalls(engine.shards))
-        self._replies = AsyncReplyWaiter(engine)
+        self._batcher = per_loop(lambda: AsyncBatcher(engine, publish.PublishCalls(engine.shards)))
+        self._replies = per_loop(lambda: AsyncReplyWaiter(engine))
 
     # -- publish -------------------------------------------------------------------------------
 
@@ -87,7 +88,7 @@ class AsyncBusAPI(AsyncAPIBase):
         message = publish.new_message(self._shards, topic, body, envelope)
         if policy.once or causal is not None:
             return (await self._publish([message], policy, causal))[0]
-        reply = await self._batcher.add((message, policy.mode))
+        reply = await self._batcher.get().add((message, policy.mode))
         if reply.full and policy.mode == "wait":
             return (await self._publish([message], policy, None))[0]
         return publish.results([message], [reply], policy)[0]
@@ -216,7 +217,7 @@ class AsyncBusAPI(AsyncAPIBase):
         limit_s = request_reply.limit(timeout)
         channel = request_reply.channel_of(to)
         options.setdefault("id", publish.new_message_id(channel, self._shards))
-        with self._replies.expect(options["id"]) as replies:
+        with self._replies.get().expect(options["id"]) as replies:
             envelope = request_reply.envelope(replies.address, limit_s, options)
             published = await self.publish(channel, body, **envelope)
             request_reply.check_received(to, published)

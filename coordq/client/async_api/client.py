@@ -30,7 +30,7 @@ from coordq.work.queue import NamespaceStats
 
 
 class AsyncClient(AsyncAPIBase):
-    """A connection to a namespace, for one event loop. Made by `connect_async`."""
+    """A connection to a namespace, which event loops may share. Made by `connect_async`."""
 
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)

@@ -10,6 +10,7 @@ from typing import Final, Generic, TypeVar
 from uuid import uuid4
 
 from coordq.background_tasks import BackgroundTasks
+from coordq.blocking_waits import check_may_wait
 from coordq.client.completion import CompletionKind
 from coordq.client.operations.operation import BLOCK_S, chunks
 from coordq.clock import monotonic
@@ -49,6 +50,8 @@ class AsyncCompletionWaiter(Generic[T]):
             if ended is not None:
                 known: T = ended
                 return known
+            if timeout is None or timeout > 0:
+                check_may_wait(self._engine.namespace, self._kind.noun, subject)
             return await wait(timeout)
 
     @contextmanager

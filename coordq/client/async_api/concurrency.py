@@ -2,6 +2,9 @@
 
 import asyncio
 
+from coordq.engine.loop_local import LoopLocal
+
+per_loop = LoopLocal
 sleep = asyncio.sleep
 time_limit = asyncio.timeout
 run_in_thread = asyncio.to_thread

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.completion_waiter import AsyncCompletionWaiter
+from coordq.client.async_api.concurrency import per_loop
 from coordq.client.operations import flow_lookup, flows
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
@@ -36,7 +37,8 @@ class AsyncFlowHandle:
         task is replaced by its alternative, a skipped one is left out. A flow that `returns` a
         step gives the result of that step alone.
 
-        Raises FlowFailed, which names the failed tasks, WaitTimeout, FlowNotFound.
+        Raises FlowFailed, which names the failed tasks, WaitTimeout, FlowNotFound, and in a task
+        BlockingWait.
         """
         return await self._flows.result(self.id, timeout=timeout)
 
@@ -65,7 +67,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
 
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
-        self._completions = AsyncCompletionWaiter(engine, flows.FLOWS)
+        self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, flows.FLOWS))
 
     async def run(
         self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
@@ -92,7 +94,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         while True:
             left_s = None if deadline is None else deadline - monotonic()
             try:
-                await self._completions.wait(flow_id, left_s)
+                await self._completions.get().wait(flow_id, left_s)
             except WaitTimeout:  # it names what was left of the timeout
                 raise flows.FLOWS.too_late(flow_id, limit or 0) from None
             found = await self._run(flows.results(flow_id))

@@ -30,7 +30,7 @@ from coordq.client.prefetch_buffer import (
 from coordq.clock import monotonic
 from coordq.engine import bus_keys, keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.errors import GroupNotFound
+from coordq.errors import CoordqError, GroupNotFound
 
 
 class AsyncSubscription(AsyncAPIBase):
@@ -83,6 +83,11 @@ class AsyncSubscription(AsyncAPIBase):
         if ack:
             await self.ack_many(ack)
         await self.open()
+        if self._fetchers and self._fetchers[0].get_loop() is not asyncio.get_running_loop():
+            raise CoordqError(
+                "A subscription belongs to the event loop that first received from it. "
+                "Subscribe again on this loop."
+            )
         self._start()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):

@@ -8,10 +8,12 @@ from datetime import timedelta
 from typing import Any, Generic, TypeVar
 from uuid import uuid4
 
+from coordq.blocking_waits import check_may_wait
 from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.batcher import AsyncBatcher
 from coordq.client.async_api.completion_waiter import AsyncCompletionWaiter
+from coordq.client.async_api.concurrency import per_loop
 from coordq.client.completion import TASKS
 from coordq.client.operations import approvals, dependencies, explain, tasks
 from coordq.client.result import result_of
@@ -41,7 +43,7 @@ class AsyncTaskHandle(Generic[R]):
     async def result(self, timeout: float | None = None) -> R:
         """Waits for the result, up to `timeout` seconds. None: without limit.
 
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
         """
         return await self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
@@ -63,8 +65,8 @@ class AsyncTasksAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
         self._builder = TaskBuilder(engine.shards)
-        self._batcher = AsyncBatcher(engine, tasks.EnqueueCalls())
-        self._completions = AsyncCompletionWaiter(engine, TASKS)
+        self._batcher = per_loop(lambda: AsyncBatcher(engine, tasks.EnqueueCalls()))
+        self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -92,7 +94,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         return result
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
-        result = await self._batcher.add(request)
+        result = await self._batcher.get().add(request)
         if result.no_room:
             result = await self._run(tasks.enqueue_when_room(self._namespace, request))
         enqueue.check_duplicate(request, result)
@@ -139,12 +141,13 @@ class AsyncTasksAPI(AsyncAPIBase):
         Raises the errors of `enqueue` and `result`.
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
+        check_may_wait(self._namespace, "task", repr(name))
         if dependencies.OPTION in options:
             enqueued = await self._enqueue_after(name, args, options)
             return await self.result(enqueued.id, timeout=limit)
-        mailbox = self._completions.mailbox
+        mailbox = self._completions.get().mailbox
         request = self._builder.build(name, args, options, mailbox=mailbox)
-        with self._completions.expect(request.id) as wait:
+        with self._completions.get().expect(request.id) as wait:
             enqueued = await self._enqueue(request)
             if enqueued.created and enqueued.id == request.id:
                 return result_of(await wait(limit))
@@ -153,11 +156,11 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def result(self, task_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None: without limit.
 
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
         """
         queries.check_task_id(task_id)
         limit = arguments.timeout("timeout", timeout)
-        return result_of(await self._completions.wait(task_id, limit))
+        return result_of(await self._completions.get().wait(task_id, limit))
 
     # -- look ----------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
         return (yield from _waiting(namespace, details.task))
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = yield get_checkpoints(shard_of(task_id), [task_id])
-        return explain_suspended(details.task, fields, now_ms=clock.now_ms())
+        return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
     seen = yield from read_stats(shards)
     shard = shard_of(task_id)
     stopped: bytes | None = yield RedisCommand(

@@ -26,7 +26,10 @@ def read_flow_progress(namespace: str, seen: Operation[FlowView]) -> Operation[F
         texts: list[bytes | None] = yield RedisCommand(shard, ("MGET", *names))
         reported |= {task_id: _read(text) for task_id, text in zip(ids, texts, strict=True)}
     return compute_progress(
-        view, durations_ms=read_durations(dict(pairs)), progress=reported, now_ms=clock.now_ms()
+        view,
+        durations_ms=read_durations(dict(pairs)),
+        progress=reported,
+        now_ms=clock.redis_now_ms(),
     )
 
 

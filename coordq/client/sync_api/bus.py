@@ -22,6 +22,7 @@ from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.batcher import Batcher
 from coordq.client.sync_api.bus_dead_letters import BusDeadLettersAPI
 from coordq.client.sync_api.causal_subscription import CausalSubscription
+from coordq.client.sync_api.concurrency import per_loop
 from coordq.client.sync_api.reply_waiter import ReplyWaiter
 from coordq.client.sync_api.subscription import Subscription
 from coordq.engine.sync_engine import Engine
@@ -45,8 +46,8 @@ class BusAPI(APIBase):
         self.dead_letters = BusDeadLettersAPI(engine)
         self._routing = routing
         self._topology = topology
-        self._batcher = Batcher(engine, publish.PublishCalls(engine.shards))
-        self._replies = ReplyWaiter(engine)
+        self._batcher = per_loop(lambda: Batcher(engine, publish.PublishCalls(engine.shards)))
+        self._replies = per_loop(lambda: ReplyWaiter(engine))
 
     # -- publish -------------------------------------------------------------------------------
 
@@ -88,7 +89,7 @@ class BusAPI(APIBase):
         message = publish.new_message(self._shards, topic, body, envelope)
         if policy.once or causal is not None:
             return (self._publish([message], policy, causal))[0]
-        reply = self._batcher.add((message, policy.mode))
+        reply = self._batcher.get().add((message, policy.mode))
         if reply.full and policy.mode == "wait":
             return (self._publish([message], policy, None))[0]
         return publish.results([message], [reply], policy)[0]
@@ -217,7 +218,7 @@ class BusAPI(APIBase):
         limit_s = request_reply.limit(timeout)
         channel = request_reply.channel_of(to)
         options.setdefault("id", publish.new_message_id(channel, self._shards))
-        with self._replies.expect(options["id"]) as replies:
+        with self._replies.get().expect(options["id"]) as replies:
             envelope = request_reply.envelope(replies.address, limit_s, options)
             published = self.publish(channel, body, **envelope)
             request_reply.check_received(to, published)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Generic, TypeVar
 from uuid import uuid4
 
+from coordq.blocking_waits import check_may_wait
 from coordq.client.completion import CompletionKind
 from coordq.client.operations.operation import BLOCK_S
 from coordq.clock import monotonic
@@ -36,6 +37,8 @@ class CompletionWaiter(Generic[T]):
     def wait(self, subject: str, timeout: float | None) -> T:
         """Returns how a task or flow ends, or has ended. Raises NotFound, WaitTimeout."""
         (ended,) = self._engine.run(self._kind.watch([subject], self.mailbox))
+        if ended is None and (timeout is None or timeout > 0):
+            check_may_wait(self._engine.namespace, self._kind.noun, subject)
         return self._receive(subject, timeout) if ended is None else ended
 
     @contextmanager

@@ -5,10 +5,38 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TypeVar
+from typing import Generic, Protocol, TypeVar
 
 R = TypeVar("R")
 sleep = time.sleep
+
+
+class ClosableProtocol(Protocol):
+    """Something that may be closed."""
+
+    def close(self) -> None:
+        """Releases what it holds."""
+
+
+C = TypeVar("C", bound=ClosableProtocol)
+
+
+class SharedValue(Generic[C]):
+    """One value for all threads, where the async client has one for each event loop."""
+
+    def __init__(self, make: Callable[[], C]) -> None:
+        self._value = make()
+
+    def get(self) -> C:
+        """Returns the value."""
+        return self._value
+
+    def close(self) -> None:
+        """Closes the value."""
+        self._value.close()
+
+
+per_loop = SharedValue
 
 
 def time_limit(_seconds: float) -> AbstractContextManager[None]:

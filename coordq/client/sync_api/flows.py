@@ -10,6 +10,7 @@ from coordq.client import arguments
 from coordq.client.operations import flow_lookup, flows
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.completion_waiter import CompletionWaiter
+from coordq.client.sync_api.concurrency import per_loop
 from coordq.clock import monotonic
 from coordq.engine.sync_engine import Engine
 from coordq.errors import WaitTimeout
@@ -37,7 +38,8 @@ class FlowHandle:
         task is replaced by its alternative, a skipped one is left out. A flow that `returns` a
         step gives the result of that step alone.
 
-        Raises FlowFailed, which names the failed tasks, WaitTimeout, FlowNotFound.
+        Raises FlowFailed, which names the failed tasks, WaitTimeout, FlowNotFound, and in a task
+        BlockingWait.
         """
         return self._flows.result(self.id, timeout=timeout)
 
@@ -66,7 +68,7 @@ class FlowsAPI(APIBase):
 
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
-        self._completions = CompletionWaiter(engine, flows.FLOWS)
+        self._completions = per_loop(lambda: CompletionWaiter(engine, flows.FLOWS))
 
     def run(
         self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
@@ -93,7 +95,7 @@ class FlowsAPI(APIBase):
         while True:
             left_s = None if deadline is None else deadline - monotonic()
             try:
-                self._completions.wait(flow_id, left_s)
+                self._completions.get().wait(flow_id, left_s)
             except WaitTimeout:  # it names what was left of the timeout
                 raise flows.FLOWS.too_late(flow_id, limit or 0) from None
             found = self._run(flows.results(flow_id))

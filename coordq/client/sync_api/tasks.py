@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any, Generic, TypeVar
 from uuid import uuid4
 
+from coordq.blocking_waits import check_may_wait
 from coordq.client import arguments
 from coordq.client.completion import TASKS
 from coordq.client.operations import approvals, dependencies, explain, tasks
@@ -16,6 +17,7 @@ from coordq.client.result import result_of
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.batcher import Batcher
 from coordq.client.sync_api.completion_waiter import CompletionWaiter
+from coordq.client.sync_api.concurrency import per_loop
 from coordq.client.task_builder import Item, TaskBuilder
 from coordq.engine.sync_engine import Engine
 from coordq.number_validation import whole
@@ -42,7 +44,7 @@ class TaskHandle(Generic[R]):
     def result(self, timeout: float | None = None) -> R:
         """Waits for the result, up to `timeout` seconds. None: without limit.
 
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
         """
         return self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
@@ -64,8 +66,8 @@ class TasksAPI(APIBase):
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
         self._builder = TaskBuilder(engine.shards)
-        self._batcher = Batcher(engine, tasks.EnqueueCalls())
-        self._completions = CompletionWaiter(engine, TASKS)
+        self._batcher = per_loop(lambda: Batcher(engine, tasks.EnqueueCalls()))
+        self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -93,7 +95,7 @@ class TasksAPI(APIBase):
         return result
 
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
-        result = self._batcher.add(request)
+        result = self._batcher.get().add(request)
         if result.no_room:
             result = self._run(tasks.enqueue_when_room(self._namespace, request))
         enqueue.check_duplicate(request, result)
@@ -138,12 +140,13 @@ class TasksAPI(APIBase):
         Raises the errors of `enqueue` and `result`.
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
+        check_may_wait(self._namespace, "task", repr(name))
         if dependencies.OPTION in options:
             enqueued = self._enqueue_after(name, args, options)
             return self.result(enqueued.id, timeout=limit)
-        mailbox = self._completions.mailbox
+        mailbox = self._completions.get().mailbox
         request = self._builder.build(name, args, options, mailbox=mailbox)
-        with self._completions.expect(request.id) as wait:
+        with self._completions.get().expect(request.id) as wait:
             enqueued = self._enqueue(request)
             if enqueued.created and enqueued.id == request.id:
                 return result_of(wait(limit))
@@ -152,11 +155,11 @@ class TasksAPI(APIBase):
     def result(self, task_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None: without limit.
 
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
         """
         queries.check_task_id(task_id)
         limit = arguments.timeout("timeout", timeout)
-        return result_of(self._completions.wait(task_id, limit))
+        return result_of(self._completions.get().wait(task_id, limit))
 
     # -- look ----------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from coordq.clock import now_ms
+from coordq.clock import redis_now_ms
 from coordq.durations import format_duration
 from coordq.interfaces.views.table import (
     Cell,
@@ -107,7 +107,7 @@ def _duration(flow: FlowView) -> str:
 
 def step_rows(steps: Iterable[StepView]) -> list[Row]:
     """One row for each step."""
-    now = now_ms()
+    now = redis_now_ms()
     return [
         (
             one_line(step.key),

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from coordq.clock import now_ms
+from coordq.clock import redis_now_ms
 from coordq.durations import format_duration
 from coordq.interfaces.views.flows import outcome_counts
 from coordq.interfaces.views.tasks import progress_line, state_cell
@@ -106,7 +106,7 @@ def task_bars(tasks: Iterable[Task]) -> list[Bar]:
         progress = read_progress(task.progress)
         text = progress_line(task.progress) or task.state.value
         if progress and progress.remaining_s is None and not task.state.ended:
-            left_s = progress.left_s((now_ms() - task.since_ms) / 1000)
+            left_s = progress.left_s((redis_now_ms() - task.since_ms) / 1000)
             text += "" if left_s is None else f", about {format_duration(left_s * 1000)} left"
         fraction = progress.fraction if progress else None
         style = state_cell(task.state.value).style

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.clock import now_ms
+from coordq.clock import redis_now_ms
 from coordq.durations import format_duration
 from coordq.interfaces.views.events import STYLES, sentence
 from coordq.interfaces.views.table import Cell, Column, Fields, Row
@@ -48,7 +48,7 @@ def state_cell(state: str) -> Cell:
 
 def task_rows(tasks: Iterable[Task]) -> list[Row]:
     """One row for each task."""
-    now = now_ms()
+    now = redis_now_ms()
     return [
         (
             task.id,

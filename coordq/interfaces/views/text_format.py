@@ -6,7 +6,7 @@ import json
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from coordq.clock import now_ms
+from coordq.clock import redis_now_ms
 from coordq.durations import format_duration
 from coordq.json_fields import plain
 from coordq.terminal import printable as printable  # noqa: PLC0414 - views import it from here
@@ -50,7 +50,7 @@ def format_age(since_ms: int, now: int | None = None) -> str:
     """How long ago a time was: 5m12s; "-" for 0."""
     if not since_ms:
         return "-"
-    return format_duration(max(0, (now_ms() if now is None else now) - since_ms))
+    return format_duration(max(0, (redis_now_ms() if now is None else now) - since_ms))
 
 
 def one_line(text: str) -> str:

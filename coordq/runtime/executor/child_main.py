@@ -19,11 +19,12 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from coordq import clock
+from coordq import blocking_waits, clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.client.async_api.breakers import AsyncBreakersAPI
 from coordq.durations import format_duration
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
+from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
 from coordq.ids import shard_of
 from coordq.runtime import exit_deadline, logs
@@ -107,6 +108,7 @@ class ChildMain:
             await self._parent.flush()
             return 0
         self._engine = engine
+        blocking_waits.refused_namespace.set(engine.namespace)
         try:
             self._schedules = declared_schedules(self._agents)
             await self._set_up(self._engine)
@@ -158,7 +160,7 @@ class ChildMain:
             reporter=self._reporter,
             provider=self._clients.get,
             threads=settings.threads or settings.concurrency,
-            isolation=Isolation(settings.targets, settings.url, settings.namespace, engine.shards),
+            isolation=Isolation(settings.targets, settings.url, engine.namespace, engine.shards),
             engine=lambda: engine,
             slots=settings.concurrency,
         )
@@ -435,6 +437,9 @@ def main(argv: list[str]) -> int:
         ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
         return 1
     claim_table = SharedClaimTable.attach(table_fd)
+    blocking_waits.served_namespaces.add(
+        parse(settings.url, namespace=settings.namespace).namespace
+    )
 
     async def run() -> int:
         child = ChildMain(settings, name=name, claim_table=claim_table, agents=agents)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq import clock, ids
+from coordq import clock
 
 if TYPE_CHECKING:
     from coordq.work.claim import Claim
@@ -76,13 +76,13 @@ class Execution:
     def deadline(self) -> float | None:
         """When the run will be stopped, in monotonic seconds: its timeout, or the total timeout.
 
-        Redis decides about the latter. The fence contains the time of the claim by Redis's clock,
-        so it does not matter if our own clock is wrong.
+        Redis decides about the latter, and says with the claim how much of it is left. So neither
+        our own clock nor the producer's matters.
         """
         total_ms, timeout_ms = self.claim.spec.total_timeout_ms, self.timeout_ms
         if not total_ms:
             return clock.monotonic() + timeout_ms / 1000 if timeout_ms else None
-        left_ms = ids.created_ms(self.claim.id) + total_ms - self.claim.fence // 1000
+        left_ms = total_ms if self.claim.total_left_ms is None else self.claim.total_left_ms
         return clock.monotonic() + min(left_ms, timeout_ms or left_ms) / 1000
 
     def set_timeout(self, timeout_ms: int) -> None:

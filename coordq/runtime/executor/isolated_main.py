@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq import blocking_waits
 from coordq.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, InvalidAgent
 from coordq.runtime import logs
@@ -71,6 +72,7 @@ def _die_with_worker(sock: socket.socket) -> None:
 
 async def _run(job: dict[str, Any], pipe: _ParentPipe) -> TaskOutcome | None:
     claim = _claim(job)
+    blocking_waits.served_namespaces.add(job["namespace"])
     handler = _load(job["targets"], claim.name)
     clients: list[ContextClients] = []
 

@@ -27,7 +27,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
-from coordq.errors import CrossShardDependency, InvalidArguments, InvalidLimit, PayloadTooLarge
+from coordq.errors import (
+    BlockingWait,
+    CrossShardDependency,
+    InvalidArguments,
+    InvalidLimit,
+    PayloadTooLarge,
+)
 from coordq.json_fields import read_json
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.control_exceptions import (
@@ -166,7 +172,7 @@ def _final_reason(error: BaseException) -> str:
         return "deadline"
     if isinstance(error, _TooLarge):
         return "result-too-large"
-    if isinstance(error, CrossShardDependency):
+    if isinstance(error, CrossShardDependency | BlockingWait):
         return error.code
     return ""
 

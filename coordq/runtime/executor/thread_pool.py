@@ -11,12 +11,14 @@ import asyncio
 import contextvars
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from coordq.background_tasks import BackgroundTasks
+from coordq.blocking_waits import while_blocked
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -44,6 +46,7 @@ class ThreadPool:
         were too high, a job would be left to a busy thread."""
         self._live = 0
         self._stuck = 0
+        self._blocked = 0
 
     @property
     def stuck(self) -> int:
@@ -57,6 +60,7 @@ class ThreadPool:
         on; its end is logged, and its result dropped.
         """
         context = contextvars.copy_context()
+        context.run(while_blocked.set, self._make_room)
         title = getattr(fn, "__qualname__", "a call")
         job = _ThreadCall(partial(context.run, fn, *args, **kwargs), title)
         with self._lock:
@@ -68,11 +72,24 @@ class ThreadPool:
             self._abandon(job)
             raise
 
+    @contextmanager
+    def _make_room(self) -> Iterator[None]:
+        """Do not count the calling thread meanwhile: it may wait for a call that is queued."""
+        with self._lock:
+            self._blocked += 1
+            if not self._jobs.empty():
+                self._grow()
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._blocked -= 1
+
     def _grow(self) -> None:
         """Start a thread if none is idle and the limit allows it. Under the lock."""
         if self._idle:
             self._idle -= 1
-        elif self._live < self.limit + self._stuck:
+        elif self._live < self.limit + self._stuck + self._blocked:
             self._live += 1
             name = f"coordq-{self._live}"
             BackgroundTasks.start_thread(self._work, name=name)
@@ -107,7 +124,7 @@ class ThreadPool:
     def _is_spare(self) -> bool:
         """Whether there is a thread too many, because one was replaced while it was stuck."""
         with self._lock:
-            spare = self._live > self.limit + self._stuck
+            spare = self._live > self.limit + self._stuck + self._blocked
             self._live -= spare
             return spare
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
+from coordq.blocking_waits import allow_blocking_waits
 
 if TYPE_CHECKING:
     from coordq.runtime.listeners.message_claim import MessageClaim
@@ -76,7 +77,8 @@ class MessageDispatcher:
         self._waiting = 0
         self._mean_s = 0.0
         """How long a message takes, as a moving average."""
-        self._context: Context = copy_context()
+        with allow_blocking_waits():  # a listener holds no slot that a task needs
+            self._context: Context = copy_context()
         self._tasks = BackgroundTasks()
         self._launch_scheduled = False
 

@@ -48,7 +48,7 @@ class ManagedProcess:
         self.number = number
         """Its number in the group."""
         self.phase = ProcessPhase.STARTING
-        self.since_ms = clock.now_ms()
+        self.since_ms = clock.redis_now_ms()
         """When its phase began."""
         self.worker = ""
         """Its name in the registry of workers; empty until it was seen there."""
@@ -128,7 +128,7 @@ class ManagedProcess:
 
     def _enter(self, phase: ProcessPhase) -> None:
         self.phase = phase
-        self.since_ms = clock.now_ms()
+        self.since_ms = clock.redis_now_ms()
 
     # -- end -----------------------------------------------------------------------------------
 

@@ -24,7 +24,9 @@ def claim(*, age_ms: int, total_ms: int) -> Claim:
     task_id = base32(granted_ms - age_ms) + head
     fence = granted_ms * 1000
     spec = TaskSpec("default", "job", total_timeout_ms=total_ms)
-    return Claim(task_id, fence, 2, 1, 0, spec, b"{}", f"{task_id}|{fence}")
+    return Claim(
+        task_id, fence, 2, 1, 0, spec, b"{}", f"{task_id}|{fence}", total_left_ms=total_ms - age_ms
+    )
 
 
 def base32(number: int) -> str:

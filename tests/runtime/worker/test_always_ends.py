@@ -26,6 +26,7 @@ from tests.waiting import wait_until
 pytestmark = [
     pytest.mark.live,
     pytest.mark.slow,
+    pytest.mark.timeout(900),  # the first test starts the workers of all states
     pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc"),
 ]
 

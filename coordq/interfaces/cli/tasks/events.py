@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coordq.clock import now_ms
+from coordq.clock import redis_now_ms
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
@@ -45,7 +45,7 @@ def events_command(
 ) -> None:
     """Print the last events, and follow new ones."""
     _check_kinds(kind)
-    oldest_ms = 0 if since is None else now_ms() - int(since * 1000)
+    oldest_ms = 0 if since is None else redis_now_ms() - int(since * 1000)
 
     def matches(event: Event) -> bool:
         return (

@@ -91,12 +91,12 @@ def find_tasks(
     older_than_s: float | None,
     limit: int,
 ) -> list[Task]:
-    """The tasks that match the filters. Their age is by the clock of this machine."""
+    """The tasks that match the filters."""
     if older_than_s is None:
         return client.tasks.list(state=state, queue=queue, name=name, limit=limit)
-    from coordq.clock import now_ms
+    from coordq.clock import redis_now_ms
 
-    latest_ms = now_ms() - older_than_s * 1000
+    latest_ms = redis_now_ms() - older_than_s * 1000
     tasks = client.tasks.list(state=state, queue=queue, name=name, limit=READ_MAX)
     return [task for task in tasks if task.since_ms <= latest_ms][:limit]
 
