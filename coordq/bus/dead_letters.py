@@ -12,6 +12,10 @@ from coordq.bus.message import Message, read_message
 from coordq.engine.call import Call
 from coordq.errors import InvalidOption
 from coordq.json_fields import JSONFields
+from coordq.stored_data import (
+    READ_ERRORS,
+    count_or_zero,
+)
 
 PAGE_MAX: Final = 500
 KEPT: Final = 10_000
@@ -53,7 +57,7 @@ class DeadMessage(JSONFields):
         """As plain JSON. A body that cannot be decoded is shown as text."""
         try:
             message: Any = self.message().to_json()
-        except (ValueError, RecursionError):
+        except READ_ERRORS:
             message = {"body": self.body.decode(errors="replace")}
         return {**message, "message": message.get("id", ""), **JSONFields.to_json(self)}
 
@@ -82,7 +86,7 @@ def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessa
         text(b"c"),
         PRIORITIES.get(text(b"l"), "normal"),
         text(b"r"),
-        int(deliveries) if deliveries.isdecimal() else 0,
+        count_or_zero(deliveries),
         values.get(b"h", b""),
         values.get(b"b", b""),
     )

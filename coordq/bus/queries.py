@@ -9,6 +9,9 @@ from typing import Any, ClassVar
 from coordq.bus.consumer_group import ConsumerGroup, read_group
 from coordq.engine.call import Call
 from coordq.json_fields import JSONFields
+from coordq.stored_data import (
+    count_or_zero,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,10 +96,12 @@ def list_channels(
 
 def _read_channel(shard: int, reply: Any) -> ChannelView:
     name, used, *numbers, groups = reply
-    groups_by_state = {groups[at].decode(): groups[at + 1] for at in range(0, len(groups), 2)}
-    counts = dict(zip(_COUNT_FIELDS, map(int, numbers), strict=True))
+    groups_by_state = {
+        groups[at].decode(errors="replace"): groups[at + 1] for at in range(0, len(groups), 2)
+    }
+    counts = dict(zip(_COUNT_FIELDS, map(count_or_zero, numbers), strict=True))
     return ChannelView(
-        name=name.decode(),
+        name=name.decode(errors="replace"),
         shard=shard,
         used_ms=round(float(used)),
         groups=tuple(sorted(group for group, how in groups_by_state.items() if how == b"+")),
@@ -114,20 +119,20 @@ def get_groups(
 
 def _read_groups(reply: Any) -> tuple[str, list[GroupView]]:
     views = [_read_group_view(reply) for reply in reply[1]]
-    return reply[0].decode(), [view for view in views if view is not None]
+    return reply[0].decode(errors="replace"), [view for view in views if view is not None]
 
 
 def _read_group_view(reply: Any) -> GroupView | None:
     name, text, places, held, figures, consumers = reply
-    group = read_group(name.decode(), text)
+    group = read_group(name.decode(errors="replace"), text)
     if group is None:
         return None
     values = dict(zip(figures[::2], figures[1::2], strict=True))
     seen = {
-        consumers[at].decode(): round(float(consumers[at + 1]))
+        consumers[at].decode(errors="replace"): round(float(consumers[at + 1]))
         for at in range(0, len(consumers), 2)
     }
-    counts = {figure: int(values.get(figure.encode(), 0)) for figure in FIGURES}
+    counts = {figure: count_or_zero(values.get(figure.encode())) for figure in FIGURES}
     return GroupView(group, places, held, counts, seen)
 
 

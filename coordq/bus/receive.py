@@ -10,6 +10,9 @@ from typing import Any, Final, NamedTuple
 from coordq.bus.channel import PRIORITIES
 from coordq.bus.message import Message, read_message
 from coordq.engine.call import Argument, Call
+from coordq.stored_data import (
+    count_or_zero,
+)
 
 BATCH_MAX: Final = 500
 EVENTS: Final = "e"
@@ -160,7 +163,7 @@ def _read_result(reply: Any) -> ReceiveResult:
 def _with_details(given: ReceivedEntry, details: bytes) -> ReceivedEntry:
     """Add when a message expires, and the channel of a requeued one."""
     expires, _, channel = details.decode(errors="replace").partition(" ")
-    expires_ms = int(expires) if expires.isdecimal() else 0
+    expires_ms = count_or_zero(expires)
     return given._replace(expires_ms=expires_ms, channel=channel)
 
 

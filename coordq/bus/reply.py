@@ -8,6 +8,9 @@ from coordq.bus import body as bodies
 from coordq.bus.message import Message
 from coordq.engine.call import Call
 from coordq.errors import InvalidMessage
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 
 KINDS: Final = ("part", "last", "error")
 
@@ -58,5 +61,5 @@ def read_reply(fields: list[bytes]) -> Reply | None:
             values[b"f"].decode(),
             bodies.load(values[b"b"]),
         )
-    except (KeyError, ValueError, RecursionError):
+    except READ_ERRORS:
         return None

@@ -8,6 +8,10 @@ from typing import Any, Final
 
 from coordq.bus.message import Message, read_message
 from coordq.json_fields import JSONFields, read_json
+from coordq.stored_data import (
+    READ_ERRORS,
+    count_or_zero,
+)
 
 _STATES: Final = {"j": "joined", "i": "invited", "l": "left"}
 
@@ -127,6 +131,13 @@ def _read_participants(
     return tuple(participant for _, participant in sorted(found, key=lambda pair: pair[0]))
 
 
+def _read_about(text: str) -> Any:
+    try:
+        return read_json(text)
+    except ValueError:
+        return text
+
+
 def read_view(
     session_id: str,
     flat: Sequence[bytes],
@@ -146,12 +157,12 @@ def read_view(
         participant_count = sum(one.state == "joined" for one in participants)
 
     def number(field: str) -> int:
-        return int(fields.get(field) or 0)
+        return count_or_zero(fields.get(field))
 
     return SessionView(
         id=session_id,
         state=fields.get("state", ""),
-        about=read_json(fields.get("about") or "null"),
+        about=_read_about(fields.get("about") or "null"),
         opened_by=fields.get("by", ""),
         opened_ms=number("opened"),
         closed_ms=number("closed"),
@@ -176,7 +187,7 @@ def read_turn(session_id: str, entry: bytes, flat: Sequence[bytes]) -> Turn | No
     number = int(entry.partition(b"-")[0])
     try:
         message = read_message(f"~{session_id}", "normal", fields[b"h"], fields[b"b"], turn=number)
-    except (KeyError, ValueError, RecursionError):
+    except READ_ERRORS:
         return None
     recipients = fields.get(b"t", b"*").decode(errors="replace")
     to = None if recipients == "*" else tuple(name for name in recipients.split() if name != "-")

@@ -26,6 +26,9 @@ from coordq.clock import monotonic
 from coordq.engine.call import Call
 from coordq.errors import GroupNotFound, InvalidOption
 from coordq.number_validation import whole
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 from coordq.work.events import read_entry
 
 PREFETCH: Final = 16
@@ -174,7 +177,7 @@ class PrefetchBuffer:
                 found = [
                     PrefetchedMessage(message, entry) for message in read_messages(shard, given)
                 ]
-            except (ValueError, RecursionError):
+            except READ_ERRORS:
                 found = []
             if not found:
                 unreadable.append(given)

@@ -317,7 +317,7 @@ class DedicatedConnection:
                 where=self._engine.address.shown,
                 redis_timeout_s=self._engine.redis_timeout_s,
             )
-        return call.read(reply)
+        return call.result(reply)
 
     async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Run a plain command; timeout_s as in AsyncEngine.execute."""

@@ -110,7 +110,7 @@ class Engine:
                 where=self.address.shown,
                 redis_timeout_s=self.redis_timeout_s,
             )
-        return call.read(reply)
+        return call.result(reply)
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
         """Run calls of any shards, in order. The next is sent before the last has its reply."""
@@ -252,7 +252,7 @@ class Engine:
             connection.close()
             raise
         self._idle[call.shard].append(connection)
-        return call.read(reply)
+        return call.result(reply)
 
     # -- connections ---------------------------------------------------------------------------
 

@@ -11,6 +11,9 @@ from coordq.engine import keys
 from coordq.engine.call import Argument, Call
 from coordq.errors import Conflict
 from coordq.ids import shard_of
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 from coordq.work.spec import TaskSpec, read_spec
 from coordq.work.task import BY_LETTER, task_not_found, unrecognized_record
 
@@ -42,6 +45,8 @@ class Claim:
     """What that is, once it was read."""
     total_left_ms: int | None = field(default=None, compare=False)
     """What was left of its total timeout at the claim, by Redis's clock; None: not known."""
+    unreadable: str = ""
+    """Why its record cannot be read, if so. Then only `id`, `fence` and `key` are true."""
 
     @property
     def name(self) -> str:
@@ -109,8 +114,19 @@ def can_serve(route: str, names: Collection[str], role: str, capabilities: Colle
 
 
 def read_claim(task_id: bytes, record: bytes) -> Claim:
-    """Read the record of a task that was just claimed."""
+    """Read the record of a task that was just claimed; for a bad one see `Claim.unreadable`."""
+    try:
+        return _read_claim(task_id, record)
+    except READ_ERRORS as error:
+        text_id, fence = task_id.decode(), int(record.split(b" ", 2)[1])  # the script wrote it
+        key, why = f"{text_id}|{fence}", f"{error!r:.200}"
+        return Claim(text_id, fence, 0, 1, 0, TaskSpec("?", "?"), b"{}", key, unreadable=why)
+
+
+def _read_claim(task_id: bytes, record: bytes) -> Claim:
     status, spec, args, *more = record.split(b"\n", 3)
+    if args == b"@":
+        raise ValueError("its arguments are gone")
     version, fence, attempt, crashes, rest = status[1:].split(b" ", 4)
     text_id = task_id.decode()
     token = fence.decode()
@@ -167,7 +183,7 @@ def claim_one(
     def read(reply: Any) -> Claim:
         match reply[0]:
             case b"ok":
-                return read_claim(reply[1], reply[2])
+                return _read_claim(reply[1], reply[2])
             case b"conflict":
                 state = BY_LETTER[reply[1].decode()]
                 raise Conflict(
@@ -203,4 +219,4 @@ def routes_key(root: str) -> str:
 
 def read_route(key: bytes) -> str:
     """The route in an entry of that set, without its queue."""
-    return key.decode().partition(" ")[2]
+    return key.decode(errors="replace").partition(" ")[2]

@@ -7,6 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordq.engine.call import Call
+from coordq.stored_data import (
+    READ_ERRORS,
+    log_unreadable,
+)
 
 EVENTS = (
     "ready",
@@ -129,6 +133,13 @@ class Event:
 
 def read_entry(shard: int, entry: Any) -> Iterator[Event]:
     """The events in one stream entry, in order; lua/lib/event.lua describes its format."""
+    try:
+        yield from _read_entry(shard, entry)
+    except READ_ERRORS as error:
+        log_unreadable("event", entry[0], error)
+
+
+def _read_entry(shard: int, entry: Any) -> Iterator[Event]:
     at, fields = entry[0].decode(), entry[1]
     head, _, items = fields[1].decode(errors="replace").rpartition("\n")
     parts = head.split(" ", 3)

@@ -9,7 +9,7 @@ from typing import Any, Final
 from coordq.engine.call import Call
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.ids import is_id, shard_of
-from coordq.json_fields import read_json
+from coordq.json_fields import parse_object
 from coordq.work.limits.store import LimitWait, read_limit_wait
 from coordq.work.queue import Queue, read_queue
 from coordq.work.task import (
@@ -84,7 +84,7 @@ def get_task(task_id: str) -> Call[TaskDetails]:
             task_id,
             record,
             args=args,
-            progress=read_json(progress) if progress else None,
+            progress=parse_object(progress) or None if progress else None,
             position=None if position in {None, -1} else position,
             lease_left_ms=lease_left,
             due_in_ms=due_in,
@@ -122,7 +122,8 @@ def list_tasks(
     def read(reply: Any) -> TaskPage:
         pairs = zip(reply[1::2], reply[2::2], strict=True)
         return TaskPage(
-            tuple(_read_listed(key.decode(), record) for key, record in pairs), int(reply[0])
+            tuple(_read_listed(key.decode(errors="replace"), record) for key, record in pairs),
+            int(reply[0]),
         )
 
     return Call("work/list_tasks", shard, (state.letter, queue, offset, min(limit, PAGE_MAX)), read)

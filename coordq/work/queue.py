@@ -7,8 +7,12 @@ from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.errors import InvalidOption, UnrecognizedData
-from coordq.json_fields import JSONFields, read_json
+from coordq.json_fields import JSONFields, parse_object
 from coordq.names import check_name
+from coordq.stored_data import (
+    read_each,
+    valid_fields,
+)
 
 LIMIT_MAX: Final = 2**53
 RESUME_SHARE: Final = 0.8
@@ -78,6 +82,13 @@ class NamespaceStats(JSONFields):
     workers: tuple[WorkerView, ...]
 
 
+_INFO_SHAPES: Final[dict[str, Any]] = {
+    **dict.fromkeys(("slots", "running", "concurrency", "processes", "succeeded", "failed"), int),
+    "state": str,
+    "queues": [str],
+    "agents": list,
+    "children": [dict],
+}
 _FLAGS: Final = ("paused", "strict_priority", "fair")
 _SETTINGS: Final = ("max_backlog", "resume_at", "max_bytes")
 _ARGUMENT_ORDER: Final = ("paused", "strict_priority", *_SETTINGS, "fair")
@@ -184,8 +195,11 @@ def _read_stats(reply: Any) -> NamespaceStats:
     queues, running, due, dead, done, workers, now_ms = reply
     return NamespaceStats(
         tuple(
-            read_queue(queues[at].decode(), queues[at + 1], int(queues[at + 2]))
-            for at in range(0, len(queues), 3)
+            read_each(
+                "queue",
+                lambda name, *rest: read_queue(name.decode(), *rest),
+                (queues[at : at + 3] for at in range(0, len(queues), 3)),
+            )
         ),
         int(running),
         int(due),
@@ -193,8 +207,8 @@ def _read_stats(reply: Any) -> NamespaceStats:
         int(done),
         tuple(
             WorkerView(
-                workers[at].decode(),
-                max(0, int(now_ms) - int(float(workers[at + 1]))),
+                workers[at].decode(errors="replace"),
+                max(0, int(now_ms) - int(min(now_ms, max(0, float(workers[at + 1]))))),
                 _read_info(workers[at + 2]),
             )
             for at in range(0, len(workers), 3)
@@ -203,12 +217,8 @@ def _read_stats(reply: Any) -> NamespaceStats:
 
 
 def _read_info(text: bytes) -> dict[str, Any]:
-    """What a worker reports about itself; {} when that is not valid."""
-    try:
-        info = read_json(text)
-    except ValueError:
-        return {}
-    return info if isinstance(info, dict) else {}
+    """What a worker reports about itself, without the fields that are not valid."""
+    return valid_fields(parse_object(text), _INFO_SHAPES)
 
 
 def merge_queues(parts: list[Queue]) -> Queue:

@@ -25,6 +25,10 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
 from coordq.json_fields import read_json
+from coordq.stored_data import (
+    check_shape,
+    read_ms,
+)
 from coordq.wording import format_decimal
 
 if TYPE_CHECKING:
@@ -140,7 +144,7 @@ def write_spec(spec: TaskSpec) -> str:
 
 
 def read_spec(line: bytes) -> TaskSpec:
-    """Read a line. Raises ValueError when coordq did not write it."""
+    """Read a line. Raises one of READ_ERRORS when coordq did not write it."""
     # only lines without a flow are cached: the others name ids, so no two are equal
     return _parse(line) if b" f=" in line else _parse_cached(line)
 
@@ -158,29 +162,33 @@ def _parse(line: bytes) -> TaskSpec:
         capabilities=tuple(capabilities),
         max_attempts=int(options.get("m", 0)),
         result_ttl=int(options.get("t", RESULT_TTL_S)),
-        expires_ms=int(options.get("x", 0)),
-        total_timeout_ms=int(options.get("d", 0)),
-        timeout_ms=int(options.get("y", 0)),
+        expires_ms=read_ms(options.get("x", 0)),
+        total_timeout_ms=read_ms(options.get("d", 0)),
+        timeout_ms=read_ms(options.get("y", 0)),
         backoff=_backoff(options.get("b")),
         unique=options.get("u", ""),
-        unique_ms=int(options.get("U", 0)),
-        headers=read_json(unquote(options["h"])) if "h" in options else {},
+        unique_ms=read_ms(options.get("U", 0)),
+        headers=_headers(options["h"]) if "h" in options else {},
         schedule=schedule,
-        occurrence_ms=int(occurrence or 0),
+        occurrence_ms=read_ms(occurrence or 0),
         tenant=options.get("T", ""),
         limits=tuple(filter(None, options.get("l", "").split(","))),
-        cost=float(options.get("C", 1)),
+        cost=check_shape(float(options["C"]), float) if "C" in options else 1.0,
         flow=options.get("f", ""),
         edges=tuple(filter(None, options.get("e", "").split(","))),
         fallback=options.get("k", ""),
         fallback_for=options.get("a", ""),
-        delay_ms=int(options.get("D", 0)),
+        delay_ms=read_ms(options.get("D", 0)),
         waits_for=unquote(options.get("w", "")),
         depends_on=tuple(filter(None, options.get("B", "").split(","))),
     )
 
 
 _parse_cached = lru_cache(maxsize=4096)(_parse)
+
+
+def _headers(token: str) -> dict[str, str]:
+    return dict(check_shape(read_json(unquote(token)), {str: str}))
 
 
 def _backoff(token: str | None) -> Backoff | None:

@@ -14,6 +14,11 @@ from typing import Any, ClassVar, Final
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.ids import created_ms
 from coordq.json_fields import JSONFields, read_json
+from coordq.stored_data import (
+    READ_ERRORS,
+    check_shape,
+    read_ms,
+)
 from coordq.work.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 
@@ -143,7 +148,7 @@ class Task(JSONFields):
     lease_left_ms: int | None = None
     due_in_ms: int | None = None
     raw: str | None = field(default=None, repr=False)
-    """The beginning of a record that coordq did not write."""
+    """A record that cannot be read, as text. Its exact bytes stay in Redis, at `t:<id>`."""
 
     @property
     def priority(self) -> str:
@@ -190,7 +195,7 @@ def read_task(task_id: str, record: bytes, *, args: bytes | None = None, **extra
     """
     try:
         return _read_task(task_id, record, args, extra)
-    except (ValueError, KeyError, IndexError) as error:
+    except READ_ERRORS as error:
         raise unrecognized_record(task_id, record) from error
 
 
@@ -230,12 +235,12 @@ def _read_task(task_id: str, record: bytes, args: bytes | None, extra: dict[str,
         crashes=_int_at(fields, 3),
         spec=spec,
         created_ms=created_ms(task_id),
-        since_ms=_int_at(fields, 4) or created_ms(task_id),
+        since_ms=read_ms(_int_at(fields, 4)) or created_ms(task_id),
         worker=None if worker == "-" else worker,
         cancel_requested="x" in _text_at(fields, 7),
         args=_json(arguments) if arguments is not None else None,
         result=outcome if state is TaskState.SUCCEEDED else None,
-        error=None if state is TaskState.SUCCEEDED else outcome,
+        error=None if state is TaskState.SUCCEEDED else check_shape(outcome, (None, dict)),
         **extra,
     )
 
@@ -262,5 +267,5 @@ def unrecognized_task(task_id: str, record: bytes) -> Task:
             "message": "the record was not written by coordq",
             "reason": "unrecognized-data",
         },
-        raw=record[:200].decode(errors="replace"),
+        raw=record.decode(errors="replace"),
     )

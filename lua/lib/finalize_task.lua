@@ -34,12 +34,12 @@ local function clean_up_options(task)
   local unique = option(task, 'u')
   if unique and not option(task, 'U') then
     local key = KEYS[1] .. 'unique:' .. unique
-    if redis.call('GET', key) == task.id then redis.call('DEL', key) end
+    if redis.pcall('GET', key) == task.id then redis.call('DEL', key) end
   end
   if option(task, 'x') then redis.call('ZREM', KEYS[1] .. 'due', 'x' .. task.id) end
   if option(task, 'd') then redis.call('ZREM', KEYS[1] .. 'due', 'y' .. task.id) end
   local made_by = option(task, 'c')
-  if made_by then update_schedule_run(task, string.match(made_by, '^[^@]+'), task.state) end
+  if made_by then update_schedule_run(task, string.match(made_by, '^[^@]*'), task.state) end
   if string.find(task.flags, '[xk]') then redis.call('SREM', KEYS[1] .. 'cancels', task.id) end
 end
 
@@ -54,6 +54,18 @@ local function add_dead_letter(task, text)
     redis.call('UNLINK', KEYS[1] .. 't:' .. oldest[i], KEYS[1] .. 'p:' .. oldest[i],
       KEYS[1] .. 'checkpoint:' .. oldest[i])
   end
+end
+
+-- Makes a dead letter of a task whose record cannot be read, and leaves the record as it is. queue, name: known only
+-- for a ready task; for the others the audit corrects the queue's counters.
+local function add_unreadable_dead_letter(id, queue, name)
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 then return end
+  if redis.call('ZADD', KEYS[1] .. 'dead', 'NX', now, id) == 0 then return end
+  if queue then
+    change_counter(queue, 'ready', -1)
+    change_counter(queue, 'failed', 1)
+  end
+  add_event(id, 'failed', { version = 0, fence = '0', queue = queue or '-', name = name or '-' }, 'unrecognized-data')
 end
 
 -- in_flow: tasks of a flow stay until the flow has ended, because others may need their results.

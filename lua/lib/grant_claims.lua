@@ -17,7 +17,7 @@ end
 
 local function with_large_args(task, text)
   if string.sub(task.text, task.args_start, task.args_start) ~= '@' then return text end
-  local args = redis.call('GET', KEYS[1] .. 'p:' .. task.id) or '{}'
+  local args = redis.call('MGET', KEYS[1] .. 'p:' .. task.id)[1] or '@' -- without them it must not run
   return string.sub(text, 1, #text - (#task.text - task.args_start) - 1) .. args
 end
 
@@ -87,15 +87,6 @@ local function find_previous_grant(claimant, nonce)
   return reply
 end
 
--- Makes a dead letter of an entry whose record coordq did not write, so that the queue goes on.
-local function add_unreadable_dead_letter(id, queue, list)
-  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 0 then return end
-  if redis.call('ZADD', KEYS[1] .. 'dead', 'NX', now, id) == 0 then return end
-  change_counter(queue, 'ready', -1)
-  change_counter(queue, 'failed', 1)
-  add_event(id, 'failed', { version = 0, fence = '0', queue = queue, name = route_of(list) }, 'unrecognized-data')
-end
-
 -- Returns the next entries of a list; for a shared one also the tenant of each.
 local function pop_entries(queue, list, amount)
   if string.sub(list, -1) == '~' then return get_fairness().take_turns(queue, list, amount) end
@@ -122,9 +113,9 @@ local function take_tasks(queue, list, amount, tasks, seen)
   for i, entry in ipairs(entries) do keys[i] = KEYS[1] .. 't:' .. string.sub(entry, 1, 22) end
   for i, text in ipairs(redis.call('MGET', unpack(keys))) do
     local id, before = string.sub(entries[i], 1, 22), #tasks
-    local task = text and parse_record(text)
+    local task = text and string.match(id, '^[0-9a-v]*()') == 23 and parse_record(text)
     if not task then
-      add_unreadable_dead_letter(id, queue, list)
+      add_unreadable_dead_letter(id, queue, route_of(list))
     elseif task.state == 'q' and not seen[id] then
       task.id, seen[id] = id, true
       local verdict = not limits_exist or get_admission().admit(task, entries[i])

@@ -27,7 +27,7 @@ local function task_bytes(task)
   local stop = args_end(task)
   local size = stop - task.status_end
   if stop == task.args_start and string.sub(task.text, stop, stop) == '@' then
-    size = size - 1 + redis.call('STRLEN', KEYS[1] .. 'p:' .. task.id)
+    size = size - 1 + (tonumber(redis.pcall('STRLEN', KEYS[1] .. 'p:' .. task.id)) or 0)
   end
   return size
 end

@@ -103,6 +103,8 @@ local function run_due()
       elseif kind == 'z' then time_out_wait(task)
       elseif kind == 'h' then get_limits().stop_keeping(task)
       elseif task.state == 'd' then promote_one(task) end
+    elseif kind == '' or kind == 'z' then
+      add_unreadable_dead_letter(id)
     end
   end
   if resumed then get_flows().propagate(resumed) else propagate_completions() end

@@ -16,11 +16,11 @@ s checkpoint:<id> exists, h holds limit slots, g has paid its limits; m n o u v 
 ]]
 local function parse_record(text)
   -- each repetition ends at a separator that it cannot match, so no text makes this slow
-  local state, version, status_end = string.match(text, '^(%l)(%d+)()\n')
+  local state, version, status_end = string.match(text, '^([qrsdwpfc])(%d+)()\n')
   local fence, attempt, crashes, since, worker, mailbox, flags = '0', 0, 0, '0', '-', '-', '-'
   if not state then
     state, version, fence, attempt, crashes, since, worker, mailbox, flags, status_end = string.match(text,
-      '^(%l)(%d+) (%d+) (%d+) (%d+) (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)()\n')
+      '^([qrsdwpfc])(%d+) (%d+) (%d+) (%d+) (%d+) ([^ \n]+) ([^ \n]+) ([^ \n]+)()\n')
     if not state then return nil end
   end
   local queue, name, options, args_start = string.match(text, '^\n([^ \n]+) ([^ \n]+)([^\n]*)\n()', status_end)
@@ -72,8 +72,15 @@ local function add_flag(task, letter)
   end
 end
 
+-- Returns the value of an option, or nil. One that scripts cannot compute with counts as missing: an error would stop
+-- a script half-way, with the other tasks of its batch.
 local function option(task, letter)
   if task.options == '' then return nil end
   local _, stop = string.find(task.options, ' ' .. letter .. '=', 1, true)
-  return stop and string.match(task.options, '^[^ ]+', stop + 1)
+  local value = stop and string.match(task.options, '^[^ ]+', stop + 1)
+  if not value then return nil end
+  if string.find('txdDy', letter, 1, true) then return #value <= 13 and string.match(value, '^%d+$') or nil end
+  if letter == 'C' then return math.abs(tonumber(value) or math.huge) < 2 ^ 53 and value or nil end
+  if letter == 'p' then return string.match(value, '^[0-3]$') end
+  return value
 end

@@ -132,7 +132,7 @@ local function finish()
       local at = FIRST + 4 * (i - 1)
       local id, fence = string.sub(member, 1, 22), string.sub(member, 24)
       -- a suspended task has set a flag in the records of those that it waits for
-      local text = has_waits and redis.call('GET', keys[i]) or texts[i]
+      local text = has_waits and redis.call('MGET', keys[i])[1] or texts[i]
       local task = text and parse_record(text)
       if seen[member] then
         verdicts[i] = 'duplicate'
@@ -144,6 +144,7 @@ local function finish()
         verdicts[i] = 'duplicate'
       else
         verdicts[i] = 'stale'
+        if leased[i] then add_unreadable_dead_letter(id) end
         local known = task or { version = 0, fence = '0', queue = '-', name = '-' }
         add_event(id, 'stale-outcome', known, fence)
       end

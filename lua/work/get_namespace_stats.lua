@@ -16,7 +16,7 @@ local function oldest_ready_ms(name)
     local first = redis.call('LINDEX', KEYS[1] .. 'ready:' .. name .. ':' .. list, 0)
     if first then
       local moment = tonumber(#first > 22 and string.sub(first, 23, 31) or string.sub(first, 1, 9), 32)
-      age = math.max(age, now - moment)
+      age = math.max(age, now - (moment or now))
     end
   end
   return age
@@ -33,7 +33,7 @@ end
 local workers = {}
 local heartbeats = redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1, 'WITHSCORES')
 for i = 1, #heartbeats, 2 do
-  local info = redis.call('GET', KEYS[1] .. 'worker:' .. heartbeats[i])
+  local info = redis.call('MGET', KEYS[1] .. 'worker:' .. heartbeats[i])[1]
   if info then
     workers[#workers + 1] = heartbeats[i]
     workers[#workers + 1] = heartbeats[i + 1]

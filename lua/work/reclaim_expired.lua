@@ -49,8 +49,10 @@ for i = 1, #expired, 2 do
   local task = load_record(id)
   if task and task.state == 'r' and task.fence == string.sub(member, 24) then
     change_counter(task.queue, 'reclaimed', 1)
-    release_claim(task, 'lease-expired', not was_alive(string.match(task.worker, '^[^/]+'), tonumber(expired[i + 1])))
+    release_claim(task, 'lease-expired', not was_alive(string.match(task.worker, '^[^/]*'), tonumber(expired[i + 1])))
     reclaimed = reclaimed + 1
+  elseif not task then
+    add_unreadable_dead_letter(id)
   end
 end
 redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'workers', '-inf', now - FORGOTTEN_MS)

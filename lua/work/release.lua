@@ -22,7 +22,7 @@ local members = { unpack(ARGV, 3) }
 for claimant in string.gmatch(ARGV[2], '[^ ]+') do
   local last = redis.call('GET', KEYS[1] .. 'claimant:' .. claimant)
   if last then
-    for member in string.gmatch(string.match(last, '^[^ ]+(.*)$'), '[^ ]+') do
+    for member in string.gmatch(string.match(last, '^[^ ]*(.*)$'), '[^ ]+') do
       members[#members + 1] = member
     end
     redis.call('DEL', KEYS[1] .. 'claimant:' .. claimant)
@@ -36,6 +36,8 @@ for _, member in ipairs(members) do
     if task and task.state == 'r' then
       release_claim(task, crash and 'crashed' or 'released', crash)
       released[#released + 1] = member
+    elseif not task then
+      add_unreadable_dead_letter(id)
     end
   end
 end

@@ -16,8 +16,11 @@ from coordq.client.operations.operation import BLOCK_S, chunks
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import NotFound, RedisUnreachable
+from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
 from coordq.ids import shard_of
+from coordq.stored_data import (
+    read_each,
+)
 
 T = TypeVar("T")
 CHECK_EVERY_S: Final = 10.0
@@ -94,9 +97,10 @@ class AsyncCompletionWaiter(Generic[T]):
         try:
             while waiting:
                 reply = await connection.block("BLPOP", key, timeout_s=BLOCK_S)
-                if reply is not None:
-                    _resolve(waiting, *self._kind.read(reply[1]))
-                if reply is None or monotonic() >= check_at:
+                ends = read_each("completion", self._kind.read, [reply[1:]]) if reply else []
+                if ends:
+                    _resolve(waiting, *ends[0])
+                if not ends or monotonic() >= check_at:
                     await self._check(waiting)
                     check_at = monotonic() + CHECK_EVERY_S
         except Exception as error:  # noqa: BLE001 - those who wait raise it
@@ -110,7 +114,7 @@ class AsyncCompletionWaiter(Generic[T]):
         for ids in chunks(list(waiting), self._kind.at_once):
             try:
                 await self._look_up(waiting, ids)
-            except NotFound:
+            except (NotFound, UnrecognizedData):
                 for subject in ids:
                     await self._look_up_one(waiting, subject)
 
@@ -123,7 +127,7 @@ class AsyncCompletionWaiter(Generic[T]):
     async def _look_up_one(self, waiting: _Waiting[T], subject: str) -> None:
         try:
             await self._look_up(waiting, [subject])
-        except NotFound as error:
+        except (NotFound, UnrecognizedData) as error:
             _fail(waiting, [subject], error)
 
     async def close(self) -> None:

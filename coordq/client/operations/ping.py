@@ -15,6 +15,10 @@ from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, Directory
 from coordq.fleet.agents.ping import AgentPing, PingRound
 from coordq.json_fields import read_json
 from coordq.number_validation import is_number
+from coordq.stored_data import (
+    READ_ERRORS,
+    log_unreadable,
+)
 
 TIMEOUT_MAX_S: Final = 60.0
 
@@ -43,5 +47,8 @@ def ping_agents(
         block_s = max(0.01, left_s)
         reply: Any = yield RedisCommand(0, ("BLPOP", answers, f"{block_s:.3f}"), timeout_s=block_s)
         if reply is not None:
-            pings.add_reply(read_json(reply[1]), monotonic())
+            try:
+                pings.add_reply(read_json(reply[1]), monotonic())
+            except READ_ERRORS as error:
+                log_unreadable("a reply to ping", ping_id, error)
     return pings.result(views)

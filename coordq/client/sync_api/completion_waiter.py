@@ -17,6 +17,9 @@ from coordq.engine import keys
 from coordq.engine.call import blocking
 from coordq.engine.sync_engine import Engine
 from coordq.ids import shard_of
+from coordq.stored_data import (
+    read_each,
+)
 
 T = TypeVar("T")
 
@@ -56,8 +59,8 @@ class CompletionWaiter(Generic[T]):
                 raise self._kind.too_late(subject, timeout or 0)
             block_s = min(left_s, BLOCK_S)
             reply = self._engine.execute(shard, "BLPOP", key, blocking(block_s), timeout_s=block_s)
-            if reply is not None:
-                about, ended = self._kind.read(reply[1])
+            if reply and (ends := read_each("completion", self._kind.read, [reply[1:]])):
+                about, ended = ends[0]
                 if about == subject:
                     return ended
                 continue

@@ -15,6 +15,9 @@ from coordq.errors import CoordqError, InvalidAgent, UnrecognizedData
 from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
+from coordq.stored_data import (
+    check_shape,
+)
 
 Persona = Mapping[str, Any]
 
@@ -125,7 +128,7 @@ def read_profile(agent: str, base: str | bytes, overrides: str | bytes = "{}") -
 
 def parse_json_object(text: str | bytes) -> dict[str, Any]:
     """Parse the description or the overrides. Raises ValueError for anything but a JSON object."""
-    return dict(read_json(text))
+    return dict(check_shape(read_json(text), dict))
 
 
 def _line(facts: Mapping[str, Any]) -> str:

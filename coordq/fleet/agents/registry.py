@@ -14,6 +14,10 @@ from typing import Any, Final, NamedTuple
 from coordq.engine.call import Argument, Call
 from coordq.fleet.agents.agent_profile import AgentProfile
 from coordq.json_fields import JSONFields
+from coordq.stored_data import (
+    check_shape,
+    read_ms,
+)
 
 STAND_IN_AFTER_S: Final = 10.0
 """An agent that is offline for so long gets a stand-in, if it names some; a restart is shorter."""
@@ -176,7 +180,7 @@ def _read_delta(reply: Any) -> RegistryDelta:
         {name: _read_record(text) for name, text in _pairs(records)},
         read_stand_ins(stand_ins),
         None if external is None else dict(_parse_values(external, _read_external)),
-        None if offline_since is None else dict(_parse_values(offline_since, int)),
+        None if offline_since is None else dict(_parse_values(offline_since, read_ms)),
         None if infos is None else tuple(infos),
     )
 
@@ -203,8 +207,8 @@ def _read_record(text: bytes | None) -> AgentRecord | None:
         return AgentRecord(
             int(version),
             int(revision),
-            int(created),
-            int(changed),
+            read_ms(created),
+            read_ms(changed),
             kind == b"w",
             base,
             override_json,
@@ -215,9 +219,9 @@ def _read_record(text: bytes | None) -> AgentRecord | None:
 
 def _read_external(text: bytes) -> ExternalAgent:
     until, _, load = text.split(b" ")
-    return ExternalAgent(int(until), float(load) if load else None)
+    return ExternalAgent(read_ms(until), check_shape(float(load), float) if load else None)
 
 
 def _stand_in(text: bytes) -> StandIn:
     by, who, since = text.decode().split(" ")
-    return StandIn(by, who, int(since))
+    return StandIn(by, who, read_ms(since))

@@ -10,6 +10,9 @@ from coordq.errors import InvalidBreaker, InvalidOption
 from coordq.fleet.breaker.thresholds import Thresholds, check_subject, read_thresholds
 from coordq.ids import new_id
 from coordq.number_validation import is_whole
+from coordq.stored_data import (
+    count_or_zero,
+)
 from coordq.wording import one_line
 
 STATES: Final = ("closed", "open", "half-open")
@@ -153,11 +156,11 @@ def record_calls(
 def _answer(reply: Any) -> BreakerReply:
     state, forced, wait_ms, allowed, token, thresholds = reply
     return BreakerReply(
-        state.decode(),
-        forced.decode(),
+        state.decode(errors="replace"),
+        forced.decode(errors="replace"),
         wait_ms,
         allowed == 1,
-        token.decode(),
+        token.decode(errors="replace"),
         read_thresholds(thresholds),
     )
 
@@ -191,16 +194,16 @@ def get_breakers(*subjects: str) -> Call[tuple[BreakerView, ...]]:
 
 def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -> BreakerView:
     wait_ms, since, opened, window, totals, good, tried, own, thresholds, who, why = rest
-    calls, failures, slow = (int(each) for each in window)
-    all_calls, all_failures, all_slow, refused = (int(each) for each in totals)
+    calls, failures, slow = (count_or_zero(each) for each in window)
+    all_calls, all_failures, all_slow, refused = (count_or_zero(each) for each in totals)
     return BreakerView(
-        subject=subject.decode(),
+        subject=subject.decode(errors="replace"),
         known=known == 1,
-        state=state.decode(),
-        forced=forced.decode(),
+        state=state.decode(errors="replace"),
+        forced=forced.decode(errors="replace"),
         wait_ms=wait_ms,
-        since_ms=int(since),
-        opened=int(opened),
+        since_ms=count_or_zero(since),
+        opened=count_or_zero(opened),
         calls=calls,
         failures=failures,
         slow=slow,
@@ -208,7 +211,7 @@ def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -
         total_failures=all_failures,
         total_slow=all_slow,
         rejected=refused,
-        probes_succeeded=int(good),
+        probes_succeeded=count_or_zero(good),
         probes_running=tried,
         has_own_thresholds=own == 1,
         thresholds=read_thresholds(thresholds),

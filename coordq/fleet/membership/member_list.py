@@ -15,6 +15,9 @@ from coordq.engine.call import Argument, Call
 from coordq.fleet.agents.stats import whole_or_zero
 from coordq.json_fields import JSONFields, parse_object, read_json
 from coordq.phi_accrual import DEFAULT_BEAT_MS
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 
 LEASE_BEATS: Final = 5
 STATE_FIELD: Final = "*detector_state"
@@ -124,7 +127,7 @@ def read_member(name: str, text: bytes) -> Member | None:
         zone, health = str(facts.pop("zone")), WorkerHealth(facts.pop("health"))
         numbers = {key: int(facts[key]) for key in _WHOLE_FIELDS}
         return Member(name=name, zone=zone, health=health, penalty=penalty, **numbers)
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except READ_ERRORS:
         return None
 
 

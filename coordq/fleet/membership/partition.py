@@ -9,6 +9,9 @@ from typing import Any, Final
 from coordq.durations import format_duration
 from coordq.fleet.membership.member_list import Member
 from coordq.json_fields import read_json
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 from coordq.wording import join_names, pluralize
 
 SETTLE_BEATS: Final = 2
@@ -190,5 +193,5 @@ def read_detector_state(text: bytes) -> DetectorState:
             replicated=bool(facts.get("replicated")),
             server=str(facts.get("server", "")),
         )
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except READ_ERRORS:
         return DetectorState()

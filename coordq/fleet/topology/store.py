@@ -10,6 +10,9 @@ from coordq.errors import Conflict, UnrecognizedData
 from coordq.fleet.topology.topology import Topology, load_topology
 from coordq.ids import new_id
 from coordq.json_fields import JSONFields
+from coordq.stored_data import (
+    count_or_zero,
+)
 from coordq.wording import one_line
 
 HISTORY_MAX: Final = 32
@@ -98,7 +101,7 @@ def _read(version: int, at_ms: bytes, who: bytes, why: bytes, text: bytes) -> To
     return TopologyVersion(
         int(version),
         load_topology(text) if text else None,
-        int(at_ms),
+        count_or_zero(at_ms),
         who.decode(errors="replace"),
         why.decode(errors="replace"),
     )

@@ -13,6 +13,9 @@ from coordq.fleet.topology.adaptive_rules import AdaptiveRules
 from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.number_validation import is_whole
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 from coordq.suggestions import did_you_mean
 
 KINDS: Final = ("mesh", "star", "ring", "tree", "groups", "graph")
@@ -158,7 +161,7 @@ def load_topology(text: bytes | str) -> Topology | None:
     """Parse the text of Redis; None when coordq did not write it."""
     try:
         return read_topology(read_json(text))
-    except ValueError:
+    except READ_ERRORS:
         return None
 
 

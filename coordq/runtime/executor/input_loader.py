@@ -15,8 +15,11 @@ from coordq.background_tasks import BackgroundTasks
 from coordq.client.operations.tasks import by_shard
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import UnrecognizedData
+from coordq.errors import InvalidArguments
 from coordq.ids import shard_of
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 from coordq.work.checkpoints import get_checkpoints
 from coordq.work.claim import Claim
 from coordq.work.flow.resolve_inputs import INPUTS_MARKER, Plan, resolve
@@ -99,11 +102,9 @@ def _with_state(one: Waiting, kept: dict[str, dict[str, bytes]]) -> Waiting:
     claim, answer = one
     try:
         return replace(claim, saved_state=read_saved_state(kept[claim.id])), answer
-    except ValueError as error:
+    except READ_ERRORS as error:
         if not answer.done():
-            answer.set_exception(
-                UnrecognizedData(f"The saved state of task {claim.id} is not coordq's: {error}.")
-            )
+            answer.set_result(replace(claim, unreadable=f"its saved state: {error!r:.200}"))
         return one
 
 
@@ -122,5 +123,7 @@ def _advance(
         open_.append((one, plan, ids))
     except StopIteration as end:
         answer.set_result(replace(claim, args=end.value))
-    except Exception as error:  # noqa: BLE001 - it must not harm the others of the batch
+    except InvalidArguments as error:
         answer.set_exception(error)
+    except Exception as error:  # noqa: BLE001 - it must not harm the others of the batch
+        answer.set_result(replace(claim, unreadable=f"its arguments: {error!r:.200}"))

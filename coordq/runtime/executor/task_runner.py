@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.errors import InvalidArguments
+from coordq.errors import InvalidArguments, UnrecognizedData
 from coordq.runtime.executor.input_loader import needs_inputs
 from coordq.runtime.executor.outcomes import failed, snoozed
 from coordq.runtime.executor.slots import ActiveClaim, Slots
@@ -103,7 +103,10 @@ class TaskRunner:
     def start(self, claim: Claim, commit: Commit) -> None:
         """Put a claim into a slot and run its handler; `commit` is called with the outcome."""
         self.started += 1
-        if needs_inputs(claim):
+        if claim.unreadable:
+            active = self._slots.add(claim, phase=ClaimPhase.WAITING)
+            self._fail_unreadable(active, claim.unreadable, commit)
+        elif needs_inputs(claim):
             active = self._slots.add(claim, phase=ClaimPhase.WAITING)
             active.task = self._tasks.start(self._load_inputs(active, commit))
         elif claim.crashes >= SUSPECT_CRASHES:
@@ -114,6 +117,14 @@ class TaskRunner:
             phase = ClaimPhase.WAITING if timed else ClaimPhase.RUNNING
             active = self._slots.add(claim, phase=phase)
             self._pacer.start(lambda: self._start_handler(active, commit))
+
+    def _fail_unreadable(self, active: ActiveClaim, why: str, commit: Commit) -> None:
+        """Make a dead letter of a task; its options and arguments stay as they are stored."""
+        _log.error("task %s cannot be read and becomes a dead letter: %s", active.claim.id, why)
+        error = UnrecognizedData(f"The record of task {active.claim.id} cannot be read: {why}.")
+        active.ended = True
+        self._failed += 1
+        commit(active, failed(active.claim, error, "unrecognized-data"))
 
     async def _load_inputs(self, active: ActiveClaim, commit: Commit) -> None:
         """Load what the task needs, and start it then."""
@@ -127,6 +138,8 @@ class TaskRunner:
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
             _log.error("task %s (%s): loading its inputs failed: %s", claim.id, claim.name, error)
             return self._finish(active, snoozed(claim, INPUTS_RETRY_S), commit)
+        if active.claim.unreadable:
+            return self._fail_unreadable(active, active.claim.unreadable, commit)
         if claim.crashes >= SUSPECT_CRASHES:
             return await self._run_suspect(active, commit)
         self._pacer.start(lambda: self._start_handler(active, commit))

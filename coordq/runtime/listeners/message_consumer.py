@@ -26,6 +26,9 @@ from coordq.runtime.listeners.dispatcher import MessageDispatcher
 from coordq.runtime.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.runtime.listeners.shard_consumer import ShardConsumer
 from coordq.runtime.listeners.stand_ins import StandInTracker
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 from coordq.topics import matches
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.listener import Listener, find_listener
@@ -172,7 +175,7 @@ class MessageConsumer:
             messages = (
                 (received.message(),) if plain else tuple(read_messages(consumer.shard, received))
             )
-        except (ValueError, RecursionError):
+        except READ_ERRORS:
             messages = ()
         if not messages:
             consumer.settle("d", received, reason=UNREADABLE)
@@ -294,7 +297,7 @@ def _reason(outcome: TaskOutcome) -> str:
     try:
         error: Mapping[str, Any] = read_json(outcome.body)
         summary = f"{error['reason']}: {error['type']}: {error['message']}"
-    except (ValueError, KeyError, TypeError):
+    except READ_ERRORS:
         summary = outcome.kind
     return " ".join(summary.split())[:REASON_MAX]
 

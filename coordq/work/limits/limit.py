@@ -20,6 +20,9 @@ from coordq.errors import InvalidLimit
 from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 from coordq.suggestions import did_you_mean
 from coordq.wording import format_decimal
 
@@ -310,5 +313,5 @@ def read_limit(slot: str, text: bytes | None) -> Limit | None:
             if field in given:
                 given[field] = tuple(given[field])
         return Limit(slot, **given)
-    except (ValueError, TypeError, IndexError, KeyError):
+    except READ_ERRORS:
         return None

@@ -8,6 +8,9 @@ from urllib.parse import unquote
 
 from coordq.engine.call import Call
 from coordq.json_fields import JSONFields
+from coordq.stored_data import (
+    read_each,
+)
 from coordq.work.limits.limit import Limit, read_limit
 
 
@@ -115,7 +118,10 @@ def pause_limit(shard: int, name: str, ms: int | None) -> Call[int | None]:
 def get_limits(shard: int, *slots: str) -> Call[list[LimitView]]:
     """Read these limits on one shard, or all that are set, paused or waited for."""
     return Call(
-        "limit/get", shard, slots, lambda reply: [read_limit_view(one) for one in reply[1:]]
+        "limit/get",
+        shard,
+        slots,
+        lambda reply: read_each("limit", read_limit_view, zip(reply[1:], strict=True)),
     )
 
 

@@ -11,6 +11,10 @@ from zlib import crc32
 from coordq.engine.call import Argument, Call
 from coordq.errors import CoordqError
 from coordq.json_fields import JSONFields
+from coordq.stored_data import (
+    READ_ERRORS,
+    read_ms,
+)
 from coordq.work.enqueue import TaskRequest, queue_full_error
 from coordq.work.schedules.schedule import Schedule, read_schedule
 from coordq.work.task import BY_LETTER, TaskState
@@ -239,14 +243,14 @@ def _read_view(
         fields = {
             flat_fields[at].decode(): flat_fields[at + 1] for at in range(0, len(flat_fields), 2)
         }
-        last = int(fields.get("last", 0))
+        last = read_ms(fields.get("last", 0))
         return ScheduleView(
             schedule=read_schedule(name, fields["what"]),
             version=int(fields["version"]),
             next_ms=_ms(score),
-            anchor_ms=int(fields["anchor"]),
+            anchor_ms=read_ms(fields["anchor"]),
             paused=fields["paused"] == b"1",
-            added_ms=int(fields["added"]),
+            added_ms=read_ms(fields["added"]),
             fired=int(fields.get("fired", 0)),
             skipped=int(fields.get("skipped", 0)),
             missed_occurrences=int(fields.get("missed", 0)),
@@ -254,7 +258,7 @@ def _read_view(
             note=fields.get("note", b"").partition(b" ")[2].decode(),
             runs=tuple(_read_runs(fields.get("runs", b"").decode(), states.decode())),
         )
-    except (ValueError, TypeError, LookupError, ArithmeticError, CoordqError) as error:
+    except (*READ_ERRORS, CoordqError) as error:
         return _unreadable(name, error)
 
 
@@ -262,7 +266,7 @@ def _read_runs(text: str, states: str) -> Iterator[ScheduleRun]:
     for at, line in enumerate(text.splitlines()):
         occurrence, task_id, end_state, ms = line.split(" ")
         letter = states[at] if states and states[at] != "-" else end_state
-        yield ScheduleRun(task_id, int(occurrence), BY_LETTER.get(letter), int(ms))
+        yield ScheduleRun(task_id, read_ms(occurrence), BY_LETTER.get(letter), read_ms(ms))
 
 
 def _unreadable(name: str, error: Exception) -> ScheduleView:

@@ -10,6 +10,10 @@ from coordq.engine.call import Call
 from coordq.errors import FlowNotFound
 from coordq.ids import shard_of
 from coordq.json_fields import read_json
+from coordq.stored_data import (
+    check_shape,
+    read_each,
+)
 from coordq.work.flow.status.view import EdgeView, FlowView, StepView, read_flow, read_step
 
 PAGE_MAX: Final = 500
@@ -68,7 +72,7 @@ def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
         pages, *rest = reply
         if not rest:
             return FlowGraphPage((), (), pages)
-        graph = read_json(rest[0])
+        graph = check_shape(read_json(rest[0]), {"nodes": [[str]], "edges": [list]})
         records = zip(rest[1::3], rest[2::3], rest[3::3], strict=True)
         steps = tuple(
             read_step(row, life, spec, outcome)
@@ -93,10 +97,11 @@ def list_flows(shard: int, *, offset: int = 0, limit: int = PAGE_MAX) -> Call[Fl
 
     def read(reply: Any) -> FlowListPage:
         looked_at, *rest = reply
-        flows = tuple(
-            read_flow(flow_id.decode(), dict(zip(flat[::2], flat[1::2], strict=True)))
-            for flow_id, flat in zip(rest[::2], rest[1::2], strict=True)
-        )
+        flows = tuple(read_each("flow", _read_listed, zip(rest[::2], rest[1::2], strict=True)))
         return FlowListPage(flows, looked_at)
 
     return Call("flow/list", shard, (offset, min(limit, PAGE_MAX)), read)
+
+
+def _read_listed(flow_id: bytes, flat: list[bytes]) -> FlowView:
+    return read_flow(flow_id.decode(), dict(zip(flat[::2], flat[1::2], strict=True)))

@@ -14,6 +14,11 @@ from typing import Any, ClassVar, Final
 from coordq.errors import UnrecognizedData
 from coordq.ids import created_ms
 from coordq.json_fields import JSONFields, read_json
+from coordq.stored_data import (
+    READ_ERRORS,
+    check_shape,
+    read_ms,
+)
 from coordq.work.flow.builtin_names import EXPAND
 from coordq.work.task import BY_LETTER, TaskState
 
@@ -212,12 +217,12 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
             id=flow_id,
             name=texts.get("name", b"?").decode(),
             state=texts["state"].decode(),
-            created_ms=int(texts.get("created", 0)) or created_ms(flow_id),
-            started_ms=int(texts.get("started", 0)),
-            ended_ms=int(texts.get("ended", 0)),
-            progressed_ms=int(texts.get("moved", 0)),
+            created_ms=read_ms(texts.get("created", 0)) or created_ms(flow_id),
+            started_ms=read_ms(texts.get("started", 0)),
+            ended_ms=read_ms(texts.get("ended", 0)),
+            progressed_ms=read_ms(texts.get("moved", 0)),
             ttl_s=int(texts.get("ttl_s", 0)),
-            about=read_json(texts.get("about") or b"{}"),
+            about=check_shape(read_json(texts.get("about") or b"{}"), dict),
             stuck_reason=_read_blocker(texts),
             total=int(texts.get("total", 0)),
             left=int(texts.get("left", 0)),
@@ -227,7 +232,7 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
             cancelled=int(texts.get("cancelled", 0)),
             skipped=int(texts.get("skipped", 0)),
         )
-    except (ValueError, KeyError, TypeError) as error:
+    except READ_ERRORS as error:
         raise UnrecognizedData(
             f"The record of flow {flow_id} holds something coordq did not write ({error}). "
             f"Remove it with `coordq flow delete {flow_id}`.",
@@ -254,13 +259,13 @@ def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
             step,
             state=SKIPPED if state is TaskState.CANCELLED and "o" in flags else state.value,
             attempt=int(fields[2]) if started else 0,
-            since_ms=int(fields[4]) if started else 0,
+            since_ms=read_ms(fields[4]) if started else 0,
             worker=fields[5] if started and fields[5] != "-" else None,
             result=value if state is TaskState.SUCCEEDED else None,
-            error=value if state is not TaskState.SUCCEEDED else None,
+            error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
             fallback=_spec_option(spec, b" k="),
         )
-    except (ValueError, KeyError, IndexError) as error:
+    except READ_ERRORS as error:
         raise UnrecognizedData(
             f"The record of task {task_id} holds something coordq did not write: {life[:60]!r}.",
             id=task_id,

@@ -1,0 +1,101 @@
+"""Helps to read data that anybody may have written, so that one bad record harms itself only."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from functools import lru_cache
+from typing import Any, Final, TypeVar
+
+from coordq.errors import UnrecognizedData
+
+T = TypeVar("T")
+
+READ_ERRORS: Final = (
+    ValueError,
+    TypeError,
+    LookupError,
+    AttributeError,
+    ArithmeticError,
+    RecursionError,
+    UnrecognizedData,
+)
+"""What code raises when data has another form than it expects."""
+NUMBER_MAX: Final = 2**53
+TIME_MAX_MS: Final = 2**47
+"""In the year 6429: `datetime` can show it."""
+
+_log = logging.getLogger("coordq")
+
+
+def read_each(noun: str, read: Callable[..., T], rows: Iterable[Iterable[Any]]) -> list[T]:
+    """Returns `read(*row)` for each row. One that cannot be read is logged and left out.
+
+    noun: what a row is, for the log; its first value names it there.
+    """
+    found = []
+    for name, *rest in rows:
+        try:
+            found.append(read(name, *rest))
+        except READ_ERRORS as error:
+            log_unreadable(noun, name, error)
+    return found
+
+
+def log_unreadable(noun: str, name: object, error: object) -> None:
+    """Logs that a record is left out; only once, because loops meet it in every round."""
+    shown = name.decode(errors="replace") if isinstance(name, bytes) else name
+    _warn_once(f"{noun} {shown!r:.80} cannot be read and is left out: {str(error)!r:.200}")
+
+
+@lru_cache(maxsize=1024)
+def _warn_once(message: str) -> None:
+    _log.warning("%s", message)
+
+
+def read_ms(text: bytes | str | int) -> int:
+    """Reads a time or duration in milliseconds. Raises ValueError when it is absurd."""
+    ms = int(text)
+    if not 0 <= ms <= TIME_MAX_MS:
+        raise ValueError(f"{text!r:.40} is not a time in milliseconds")
+    return ms
+
+
+def count_or_zero(text: bytes | str | int | None) -> int:
+    """Reads a counter or a time that is only shown; 0 when it is missing or absurd."""
+    try:
+        return read_ms(text or 0)
+    except ValueError:
+        return 0
+
+
+def has_shape(value: Any, shape: Any) -> bool:
+    """Whether parsed JSON has a shape.
+
+    shape: a type; `[shape]` for a list; `{name: shape}` for an object with at least these fields;
+    `{str: shape}` for one with any names; a tuple of alternatives; None. `float` is any number.
+    """
+    if isinstance(shape, tuple):
+        return any(has_shape(value, one) for one in shape)
+    if isinstance(shape, list):
+        return type(value) is list and all(has_shape(one, shape[0]) for one in value)
+    if isinstance(shape, dict):
+        return type(value) is dict and all(
+            name in value and has_shape(value[name], inner)
+            for name, inner in (dict.fromkeys(value, shape[str]) if str in shape else shape).items()
+        )
+    if shape is int or shape is float:
+        return type(value) in {int, shape} and abs(value) <= NUMBER_MAX
+    return value is None if shape is None else isinstance(value, shape)
+
+
+def check_shape(value: Any, shape: Any) -> Any:
+    """Returns `value`. Raises ValueError unless it has the shape, see `has_shape`."""
+    if not has_shape(value, shape):
+        raise ValueError(f"{value!r:.80} does not have the form that coordq writes")
+    return value
+
+
+def valid_fields(fields: dict[str, Any], shapes: dict[str, Any]) -> dict[str, Any]:
+    """Returns the fields without those of a wrong shape. Unknown ones stay: they may be newer."""
+    return {name: one for name, one in fields.items() if has_shape(one, shapes.get(name, object))}

@@ -1,0 +1,189 @@
+"""Fuzzes the readers of stored data: commands, a worker's calls, and the leader's services.
+
+A real fleet fills a Redis. Then each stored value is damaged in turn, and all readers that touch
+its key run. A reader of one record may refuse it with a clear error; a reader of many must go on.
+`FUZZ_ROUNDS=30 FUZZ_SEED=7` searches longer, and elsewhere.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import traceback
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+import click
+import pytest
+from click.testing import CliRunner
+from redis import Redis
+
+from coordq import Client, Flow, connect
+from coordq.engine.async_engine import open_async_engine
+from coordq.errors import CoordqError, ScriptError
+from coordq.fleet.leader_reports import get_leader_reports
+from coordq.interfaces.cli.errors import PartialFailure
+from coordq.interfaces.cli.root import cli
+from coordq.runtime.supervisor.service_list import services
+from coordq.runtime.supervisor.settings import SupervisorSettings
+from coordq.runtime.supervisor.term import LeadershipTerm
+from coordq.work.claim import ClaimRequest, claim
+from coordq.work.finish import TaskOutcome, finish
+from tests.damage import damaged, stored_values
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.live, pytest.mark.slow]
+
+ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "1"))
+LISTS = (
+    "list, dead-letter list, events, queue list, workers list, fleet status, doctor, audit, "
+    "schedule list, flow list, limit list, tenant list, agent list, agent stats, breaker list, "
+    "bus list, bus groups, bus dead-letter list, session list, topology history"
+)
+NOT_RECORDS = re.compile(rb":(schema|meta|epoch)$")
+"""They describe the whole namespace: nothing may go on when they are damaged."""
+COPY_DATABASE = """
+redis.call('SELECT', ARGV[2]) redis.call('FLUSHDB') redis.call('SELECT', ARGV[1])
+for _, key in ipairs(redis.call('KEYS', '*')) do
+  redis.call('PERSIST', key) redis.call('COPY', key, key, 'DB', ARGV[2])
+end
+"""
+
+
+def fill(client: Client) -> list[str]:
+    """Stores records of every kind. Returns the commands that show single ones."""
+    client.limits.set("api", rate="100/s", concurrency=10)
+    client.tenants.set_weight("acme", 2)
+    done = client.tasks.enqueue("talkative", {"lines": 1}, limits=("api",))
+    done.result(60)
+    failed = client.tasks.enqueue("blocking", {"path": "/no/such/folder"}, max_attempts=1)
+    wait_until(lambda: failed.get().state.ended, what="a dead letter")
+    options: Any = {"expires": 9000, "result_ttl": 900, "cost": 2, "headers": {"a": "b"}}
+    ready = client.tasks.enqueue("idle", {"n": 1}, tenant="acme", limits=("api",), **options)
+    large = client.tasks.enqueue("idle", {"text": "x" * 20_000}, priority="high", unique="u")
+    client.schedules.add("often", "idle", every=3600)
+    client.schedules.trigger("often")
+    flow = Flow("report")
+    flow.approval("ship", "Ship it?", after=[flow.task("idle", {"n": flow.task("idle")})])
+    flow_id = client.flows.run(flow).id
+    for name in ("ann", "bob"):
+        client.agents.register(name, role="expert", ttl=3600, load=0.2)
+    client.agents.set_stand_in("ann", "bob")
+    client.topology.set("star", ["ann", "bob"])
+    client.breakers.set("model", failures=2)
+    client.breakers.open("model", reason="test")
+    session = client.sessions.open("plan", agent="ann")
+    client.sessions.get(session.id, agent="bob").join()
+    session.say("hello")
+    with client.bus.subscribe("news", group="readers") as news:
+        client.bus.publish("news", {"n": 1}, sender="ann")
+        news.receive_many(1, 60)[0].reject("no")
+    client.bus.publish("news", {"n": 2}, sender="ann")
+    return [
+        *(f"{verb} {task.id}" for verb in ("show", "why") for task in (done, failed, ready, large)),
+        *(f"logs {done.id}", f"flow show {flow_id}", f"session show {session.id}", "bus show news"),
+        *("schedule show often", "agent show ann", "limit show api", "breaker show model"),
+        "topology show",
+    ]
+
+
+def run_command(url: str, namespace: str, command: str, *, may_refuse: bool) -> None:
+    words = ["--url", url, "--namespace", namespace, *command.split()]
+    try:
+        with CliRunner().isolation():
+            click.Group.main(cli, words, standalone_mode=False)  # which lets errors through
+    except (SystemExit, PartialFailure):
+        return  # doctor or audit has found the damage
+    except CoordqError as error:
+        if not may_refuse or isinstance(error, ScriptError):
+            raise
+
+
+def work(client: Client) -> None:
+    for nonce in "12":
+        request = ClaimRequest("w/0.0:a", nonce, 10, "default", " idle ")
+        claims = client.engine.run(claim(0, request)).claims
+        client.engine.run(
+            finish(0, [TaskOutcome("succeeded", c.id, c.fence, b"1") for c in claims])
+        )
+
+
+def receive(client: Client) -> None:
+    with client.bus.subscribe("news", group="readers") as news:
+        news.receive_many(10, 0)
+
+
+async def lead(url: str, namespace: str) -> None:
+    async with await open_async_engine(url, namespace=namespace) as engine:
+        term = LeadershipTerm(engine, name="leader", epoch=2**52)
+        for service in services(SupervisorSettings(url=url, namespace=namespace)):
+            service.reset(term)
+            for one_round in service.loops(term):
+                await one_round()
+
+
+def commands_of(redis: Any, reader: Callable[[], object]) -> bytes:
+    """All commands that Redis runs for a reader, also those of scripts."""
+    with redis.monitor() as monitor:
+        reader()
+        redis.echo("the-end")
+        lines = [b""]
+        while b"the-end" not in lines[-1]:
+            lines.append(monitor.connection.read_response())
+    return b"".join(lines)
+
+
+def origin_of(error: BaseException) -> str:
+    if isinstance(error, ScriptError):
+        return re.sub(r"\w{40}", "", str(error))[:200]
+    frames = traceback.extract_tb((error.__cause__ or error).__traceback__)
+    ours = [one for one in frames if "/coordq/" in one.filename][-3:]
+    return " > ".join(f"{one.filename.rpartition('/coordq/')[2]}:{one.lineno}" for one in ours)
+
+
+@pytest.mark.timeout(600 * ROUNDS)
+def test_every_reader_survives_every_damaged_value(
+    new_server: Any, new_worker: Any, new_supervisor: Any, namespace: str
+) -> None:
+    """One record that a reader cannot digest would blind or stop everybody."""
+    url, random = new_server().url, Random(os.environ.get("FUZZ_SEED", "0"))
+    redis: Any = Redis.from_url(url, protocol=2)
+    faults: dict[str, str] = {}
+    with redis, connect(url, namespace=namespace) as client:
+        fleet = [new_worker(url, processes=1, lease_s=600), new_supervisor(url)]
+        singles = fill(client)
+        wait_until(
+            lambda: len(client.engine.run(get_leader_reports())) > 1, what="the leader's reports"
+        )
+        redis.eval(COPY_DATABASE, 0, 0, 1)
+        for process in fleet:
+            process.__exit__(None, None, None)
+        restore = partial(redis.eval, COPY_DATABASE, 0, 1, 0)
+        readers: dict[str, Callable[[], object]] = {
+            command: partial(run_command, url, namespace, command, may_refuse=command in singles)
+            for command in (*LISTS.split(", "), *singles)
+        }
+        readers["work"], readers["receive"] = partial(work, client), partial(receive, client)
+        readers["lead"] = lambda: asyncio.run(lead(url, namespace))
+        restore()
+        keys = [key for key in sorted(redis.keys()) if not NOT_RECORDS.search(key)]
+        values = [value for key in keys for value in stored_values(redis, key)]
+        touched = {name: commands_of(redis, reader) for name, reader in readers.items()}
+        for value in values:
+            for _ in range(ROUNDS * min(6, 1 + len(value.text) // 40)):
+                text = damaged(value.text, random)
+                restore()
+                redis.execute_command(*value.before, text, *value.after)
+                for name in (name for name in readers if value.key + b'"' in touched[name]):
+                    try:
+                        readers[name]()
+                    except Exception as error:  # noqa: BLE001 - all are reported together
+                        place = value.key.partition(b"}:")[2], *value.before[2:][-1:]
+                        fault = f"{name}: {error!r:.110} with {place} = {text!r:.50}"
+                        faults.setdefault(origin_of(error), fault)
+
+    assert len(values) > 100
+    assert not faults, "\n".join(f"{origin}\n    {fault}" for origin, fault in faults.items())
