@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import fields
 from enum import Enum
@@ -11,6 +12,8 @@ from typing import Any, ClassVar, Final
 
 READ_DEPTH_MAX: Final = 300
 """Deeper than coordq writes JSON, and flat enough for the recursive code that handles it next."""
+_DIGITS_AS_0: Final = bytes.maketrans(b"123456789", b"000000000")
+_MAY_BE_UNUSABLE: Final = re.compile(rb"00{19}|0[eE]|NaN|Infinity|\\u[dD]|\xed|\x00")
 
 
 class JSONFields:
@@ -79,9 +82,26 @@ def _is_too_deep(text: Any, value: Any) -> bool:
 
 
 def parse_object(text: bytes | str) -> dict[str, Any]:
-    """The JSON object in `text`; {} when it is anything else."""
+    """The JSON object in `text`; {} when it is anything else.
+
+    It is for reports that are computed with and shown. So NaN and numbers beyond 64 bits become 0,
+    and half a surrogate pair becomes "?".
+    """
     try:
         found = read_json(text)
     except ValueError:
         return {}
-    return found if isinstance(found, dict) else {}
+    if not isinstance(found, dict):
+        return {}
+    raw = text.encode(errors="surrogatepass") if isinstance(text, str) else text
+    return dict(_usable(found)) if _MAY_BE_UNUSABLE.search(raw.translate(_DIGITS_AS_0)) else found
+
+
+def _usable(value: Any) -> Any:
+    if isinstance(value, dict):
+        return dict(zip(map(_usable, value), map(_usable, value.values()), strict=True))
+    if isinstance(value, list):
+        return list(map(_usable, value))
+    if isinstance(value, str):
+        return value.encode(errors="replace").decode()
+    return value if value is None or abs(value) < 2**64 else 0

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from coordq.background_tasks import BackgroundTasks
 
 
@@ -57,3 +59,20 @@ def test_close_waits_until_tasks_have_cleaned_up() -> None:
     asyncio.run(run())
 
     assert ended == [True] * 3
+
+
+def test_a_loop_that_fails_is_logged_and_restarted(caplog: pytest.LogCaptureFixture) -> None:
+    """Whatever the error is, and with the loop's name."""
+    errors = [RecursionError("deep"), KeyError("odd")]
+
+    async def receive_loop() -> None:
+        if errors:
+            raise errors.pop()
+
+    async def run() -> None:
+        await BackgroundTasks().keep_running(receive_loop)
+
+    asyncio.run(run())
+
+    assert caplog.text.count("receive_loop failed; it restarts") == 2
+    assert "RecursionError: deep" in caplog.text

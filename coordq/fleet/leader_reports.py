@@ -6,7 +6,7 @@ import json
 from typing import Any, Final
 
 from coordq.engine.call import Call
-from coordq.json_fields import read_json
+from coordq.json_fields import parse_object
 
 REPORTS: Final = ("fleet", "rates", "services")
 """Written by the worker monitor, the metrics aggregator, and the leader about all its services."""
@@ -27,6 +27,6 @@ def get_leader_reports(*names: str) -> Call[dict[str, dict[str, Any]]]:
 
     def read(reply: Any) -> dict[str, dict[str, Any]]:
         pairs = zip(wanted, reply, strict=True)
-        return {name: read_json(text) for name, text in pairs if text is not None}
+        return {name: parse_object(text) for name, text in pairs if text is not None}
 
     return Call("fleet/get_leader_reports", 0, wanted, read)

@@ -7,6 +7,9 @@ from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.json_fields import parse_object
+from coordq.stored_data import (
+    has_shape,
+)
 
 TTL_MS: Final = 10_000
 """A spawner that is silent for this long counts as gone, and its name is free."""
@@ -53,7 +56,12 @@ def unregister_spawner(name: str, *, instance: str) -> Call[bool]:
 
 def list_spawners() -> Call[list[Facts]]:
     """What all running spawners have registered, sorted by name."""
-    return Call("fleet/list_spawners", 0, (), lambda reply: [parse_object(text) for text in reply])
+    return Call(
+        "fleet/list_spawners",
+        0,
+        (),
+        lambda reply: [one for one in map(parse_object, reply) if has_shape(one, {"name": str})],
+    )
 
 
 def send_spawner_command(name: str, message: Facts, *, ttl_ms: int = COMMAND_TTL_MS) -> Call[bool]:

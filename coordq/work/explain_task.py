@@ -247,7 +247,7 @@ def _requirements(requirement: str) -> str:
 
 def _agents_of(worker: WorkerView) -> list[dict[str, object]]:
     agents = worker.info.get("agents", [])
-    return agents if isinstance(agents, list) else []
+    return [one for one in agents if isinstance(one, dict)] if isinstance(agents, list) else []
 
 
 def _queues_of(worker: WorkerView) -> list[str]:

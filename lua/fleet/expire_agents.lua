@@ -49,7 +49,10 @@ local function named_stand_ins(name)
   local agent = load_agent(name)
   if not agent then return {} end
   for _, text in ipairs({ agent.override, agent.profile }) do
-    if string.find(text, '"stand_ins"', 1, true) then return cjson.decode(text).stand_ins end
+    if string.find(text, '"stand_ins"', 1, true) then
+      local _, facts = pcall(cjson.decode, text)
+      if type(facts) == 'table' and type(facts.stand_ins) == 'table' then return facts.stand_ins end
+    end
   end
   return {}
 end
@@ -57,9 +60,9 @@ end
 local offline = redis.call('HGETALL', KEYS[1] .. 'offline-agents')
 for i = 1, #offline, 2 do
   local name = offline[i]
-  if now - tonumber(offline[i + 1]) >= tonumber(ARGV[2]) and not stand_in_of(name) then
+  if now - (tonumber(offline[i + 1]) or now) >= tonumber(ARGV[2]) and not stand_in_of(name) then
     for _, by in ipairs(named_stand_ins(name)) do
-      if is_online(by) and set_stand_in(name, by, 'policy') == 'ok' then
+      if type(by) == 'string' and is_online(by) and set_stand_in(name, by, 'policy') == 'ok' then
         added = added + 1
         break
       end

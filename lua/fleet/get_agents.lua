@@ -36,7 +36,7 @@ end
 if ARGV[2] == '1' then
   infos = {}
   for _, worker in ipairs(redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1)) do
-    infos[#infos + 1] = redis.call('GET', KEYS[1] .. 'worker:' .. worker) or nil
+    infos[#infos + 1] = redis.call('MGET', KEYS[1] .. 'worker:' .. worker)[1] or nil
   end
 end
 return {

@@ -17,7 +17,7 @@ end
 local candidates = {}
 local supervisors = redis.call('ZRANGE', KEYS[1] .. 'supervisors', 0, -1, 'WITHSCORES')
 for i = 1, #supervisors, 2 do
-  local info = redis.call('GET', KEYS[1] .. 'supervisor:' .. supervisors[i])
+  local info = redis.call('MGET', KEYS[1] .. 'supervisor:' .. supervisors[i])[1]
   if info then
     candidates[#candidates + 1] = supervisors[i]
     candidates[#candidates + 1] = tonumber(supervisors[i + 1])

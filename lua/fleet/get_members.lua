@@ -14,7 +14,7 @@ Returns  {now, {worker, heartbeat_ms, ...}, {worker, info, ...}, {field, value, 
 local heartbeats = redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1, 'WITHSCORES')
 local infos = {}
 for i = 1, #heartbeats, 2 do
-  local info = redis.call('GET', KEYS[1] .. 'worker:' .. heartbeats[i])
+  local info = redis.call('MGET', KEYS[1] .. 'worker:' .. heartbeats[i])[1]
   if info then
     infos[#infos + 1] = heartbeats[i]
     infos[#infos + 1] = info

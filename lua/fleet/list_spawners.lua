@@ -9,6 +9,6 @@ local found = {}
 local names = redis.call('ZRANGE', KEYS[1] .. 'spawners', 0, -1)
 table.sort(names)
 for _, name in ipairs(names) do
-  found[#found + 1] = redis.call('GET', KEYS[1] .. 'spawner:' .. name) or nil
+  found[#found + 1] = redis.call('MGET', KEYS[1] .. 'spawner:' .. name)[1] or nil
 end
 return found

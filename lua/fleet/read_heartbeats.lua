@@ -31,7 +31,7 @@ if last_seen > seen then redis.call('HSET', members_key, '*seen', ARGV[2]) end
 local heartbeats = redis.call('ZRANGE', KEYS[1] .. 'workers', 0, -1, 'WITHSCORES')
 local infos = {}
 for i = 3, #ARGV do
-  local info = redis.call('GET', KEYS[1] .. 'worker:' .. ARGV[i])
+  local info = redis.call('MGET', KEYS[1] .. 'worker:' .. ARGV[i])[1]
   if info then
     infos[#infos + 1] = ARGV[i]
     infos[#infos + 1] = info

@@ -10,7 +10,7 @@ Returns  {pages, graph, status, spec, outcome, ...}
          pages     how many there are; {0} when there is no such flow, {pages} after the last
          graph     JSON, as given to flow/stage_page
          status, spec, outcome   of each of its steps, in order: the first two lines of the record, and the
-                   last one unless it is a result; all "" when the record is gone
+                   last one unless it is a result; all "" when the record is gone; none when the graph cannot be read
 ]]
 --- @include lib/record
 local key = KEYS[1] .. 'flow:' .. ARGV[1] .. ':graph'
@@ -19,7 +19,10 @@ local graph = redis.call('LINDEX', key, ARGV[2])
 if not graph then return reply end
 reply[2] = graph
 local keys = {}
-for i, step in ipairs(cjson.decode(graph).nodes) do keys[i] = KEYS[1] .. 't:' .. step[1] end
+local readable = pcall(function()
+  for i, step in ipairs(cjson.decode(graph).nodes) do keys[i] = KEYS[1] .. 't:' .. step[1] end
+end)
+if not readable then return reply end
 for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
   local status, spec, outcome = '', '', ''
   if text then

@@ -89,7 +89,7 @@ end
 
 local function is_external(name)
   local text = redis.call('HGET', KEYS[1] .. 'external-agents', name)
-  return text and tonumber(string.match(text, '^%d+')) > now
+  return text and tonumber(string.match(text, '^%d+') or 0) > now
 end
 
 local function is_online(name) return is_external(name) or count_hosts(name) > 0 end

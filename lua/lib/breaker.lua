@@ -30,11 +30,12 @@ local function load_breaker(subject, looks)
   for i = 1, #flat, 2 do breaker[flat[i]] = flat[i + 1] end
   breaker.known = #flat > 0
   if breaker.state ~= 'open' and breaker.state ~= 'half-open' then breaker.state = 'closed' end
+  if breaker.set and not string.find(breaker.set .. ' ', '^' .. string.rep('%d[%d.e-]* ', 8)) then breaker.set = nil end
   local thresholds = {}
   for word in string.gmatch(breaker.set or THRESHOLDS, '%S+') do thresholds[#thresholds + 1] = tonumber(word) or 0 end
   breaker.need_failures, breaker.share, breaker.least, breaker.slow_ms = unpack(thresholds, 1, 4)
   breaker.slow_share, breaker.window_ms, breaker.recovery_ms, breaker.probes = unpack(thresholds, 5, 8)
-  local tenth = math.floor(now / (breaker.window_ms / TENTHS))
+  local tenth = math.floor(now / (math.max(1, breaker.window_ms) / TENTHS))
 
   function breaker.set_fields(...) redis.call('HSET', key, ...) end
 

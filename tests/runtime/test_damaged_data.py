@@ -23,7 +23,7 @@ from redis import Redis
 
 from coordq import Client, Flow, connect
 from coordq.engine.async_engine import open_async_engine
-from coordq.errors import CoordqError, ScriptError
+from coordq.errors import CoordqError, ScriptError, UnrecognizedData
 from coordq.fleet.leader_reports import get_leader_reports
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.root import cli
@@ -45,6 +45,7 @@ LISTS = (
 )
 NOT_RECORDS = re.compile(rb":(schema|meta|epoch)$")
 """They describe the whole namespace: nothing may go on when they are damaged."""
+RECORDS = re.compile(rb"}:(t|p|worker|supervisor|schedule|flow|breaker|bus:session|report):[^:]+$")
 COPY_DATABASE = """
 redis.call('SELECT', ARGV[2]) redis.call('FLUSHDB') redis.call('SELECT', ARGV[1])
 for _, key in ipairs(redis.call('KEYS', '*')) do
@@ -64,6 +65,7 @@ def fill(client: Client) -> list[str]:
     options: Any = {"expires": 9000, "result_ttl": 900, "cost": 2, "headers": {"a": "b"}}
     ready = client.tasks.enqueue("idle", {"n": 1}, tenant="acme", limits=("api",), **options)
     large = client.tasks.enqueue("idle", {"text": "x" * 20_000}, priority="high", unique="u")
+    client.tasks.enqueue("idle", delay=9000, total_timeout=99_000)
     client.schedules.add("often", "idle", every=3600)
     client.schedules.trigger("often")
     flow = Flow("report")
@@ -71,6 +73,8 @@ def fill(client: Client) -> list[str]:
     flow_id = client.flows.run(flow).id
     for name in ("ann", "bob"):
         client.agents.register(name, role="expert", ttl=3600, load=0.2)
+    client.agents.register("eve", ttl=3600, stand_ins=["bob"])
+    client.agents.unregister("eve")
     client.agents.set_stand_in("ann", "bob")
     client.topology.set("star", ["ann", "bob"])
     client.breakers.set("model", failures=2)
@@ -113,7 +117,7 @@ def work(client: Client) -> None:
 
 def receive(client: Client) -> None:
     with client.bus.subscribe("news", group="readers") as news:
-        news.receive_many(10, 0)
+        news.receive_many(10, 0.02)
 
 
 async def lead(url: str, namespace: str) -> None:
@@ -122,7 +126,11 @@ async def lead(url: str, namespace: str) -> None:
         for service in services(SupervisorSettings(url=url, namespace=namespace)):
             service.reset(term)
             for one_round in service.loops(term):
-                await one_round()
+                try:
+                    await one_round()
+                except UnrecognizedData as error:
+                    if "The topology" not in str(error):  # its service has no other record
+                        raise
 
 
 def commands_of(redis: Any, reader: Callable[[], object]) -> bytes:
@@ -134,6 +142,18 @@ def commands_of(redis: Any, reader: Callable[[], object]) -> bytes:
         while b"the-end" not in lines[-1]:
             lines.append(monitor.connection.read_response())
     return b"".join(lines)
+
+
+def damages(redis: Any, keys: list[bytes], random: Random) -> list[tuple[Any, ...]]:
+    """Commands that damage one value each, or give a record's key another type."""
+    redis.eval(COPY_DATABASE, 0, 1, 0)
+    a_set = redis.pipeline().sadd("a-set", "x").dump("a-set").execute()[1]
+    return [("RESTORE", key, 0, a_set, "REPLACE") for key in keys if RECORDS.search(key)] + [
+        (*value.before, damaged(value.text, random), *value.after)
+        for key in keys
+        for value in stored_values(redis, key)
+        for _ in range(ROUNDS * min(6, 1 + len(value.text) // 40))
+    ]
 
 
 def origin_of(error: BaseException) -> str:
@@ -170,20 +190,16 @@ def test_every_reader_survives_every_damaged_value(
         readers["lead"] = lambda: asyncio.run(lead(url, namespace))
         restore()
         keys = [key for key in sorted(redis.keys()) if not NOT_RECORDS.search(key)]
-        values = [value for key in keys for value in stored_values(redis, key)]
         touched = {name: commands_of(redis, reader) for name, reader in readers.items()}
-        for value in values:
-            for _ in range(ROUNDS * min(6, 1 + len(value.text) // 40)):
-                text = damaged(value.text, random)
-                restore()
-                redis.execute_command(*value.before, text, *value.after)
-                for name in (name for name in readers if value.key + b'"' in touched[name]):
-                    try:
-                        readers[name]()
-                    except Exception as error:  # noqa: BLE001 - all are reported together
-                        place = value.key.partition(b"}:")[2], *value.before[2:][-1:]
-                        fault = f"{name}: {error!r:.110} with {place} = {text!r:.50}"
-                        faults.setdefault(origin_of(error), fault)
+        for damage in damages(redis, keys, random):
+            restore()
+            redis.execute_command(*damage)
+            for name in (name for name in readers if damage[1] + b'"' in touched[name]):
+                try:
+                    readers[name]()
+                except Exception as error:  # noqa: BLE001 - all are reported together
+                    words = " ".join(f"{word!r:.60}" for word in damage).replace(namespace, "")
+                    faults.setdefault(origin_of(error), f"{name}: {error!r:.80} after {words}")
 
-    assert len(values) > 100
+    assert len(keys) > 50
     assert not faults, "\n".join(f"{origin}\n    {fault}" for origin, fault in faults.items())

@@ -155,7 +155,8 @@ def build_status(
     members = _members(data)
     workers = [_with_health(member, data, led=leadership.leader is not None) for member in members]
     reports_by_name = reports or {}
-    reported = reports_by_name.get("fleet", {}).get("workers", {})
+    reported = reports_by_name.get("fleet", {}).get("workers")
+    reported = reported if isinstance(reported, dict) else {}
     return FleetStatus(
         now_ms=data.now_ms,
         leader=leadership.leader,

@@ -9,6 +9,9 @@ from coordq.interfaces.views.rates import WORST_FIRST, health_text
 from coordq.interfaces.views.table import Cell, Column, Fields, Row
 from coordq.interfaces.views.tasks import HEALTH_STYLES
 from coordq.interfaces.views.text_format import format_age, format_number, one_line
+from coordq.stored_data import (
+    has_shape,
+)
 
 if TYPE_CHECKING:
     from coordq.fleet.membership.status import FleetStatus, WorkerStatus
@@ -72,13 +75,13 @@ def _mode(status: FleetStatus) -> Cell:
 
 def _groups(fleet: dict[str, Any]) -> str:
     """Groups of `coordq fleet up`: `mail 3 of 3 running, crawl 1 of 2 running (drained)`."""
-    groups = fleet.get("groups") or []
+    groups = fleet["groups"] if isinstance(fleet.get("groups"), list) else []
     return one_line(", ".join(_group(one) for one in groups if isinstance(one, dict))) or "-"
 
 
 def _group(group: dict[str, Any]) -> str:
-    workers = group.get("workers")
-    running = sum(bool(one.get("pid")) for one in workers) if isinstance(workers, list) else 0
+    workers = group["workers"] if has_shape(group.get("workers"), [dict]) else []
+    running = sum(bool(one.get("pid")) for one in workers)
     state = group.get("state", "running")
     note = "" if state == "running" else f" ({state})"
     return f"{group.get('name', '?')} {running} of {group.get('wanted', '?')}{note}"

@@ -10,7 +10,7 @@ from coordq.engine import keys
 from coordq.errors import UnrecognizedData
 from coordq.fleet.leader_reports import set_leader_report
 from coordq.fleet.metrics import COUNTERS, RateMeter
-from coordq.json_fields import read_json
+from coordq.json_fields import parse_object
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.queue import read_queue
@@ -51,8 +51,8 @@ async def _add_queues(term: LeadershipTerm, shard: int, queues: dict[str, dict[s
     root = keys.root(term.engine.namespace, shard)
     for member in await term.engine.execute(shard, "SMEMBERS", keys.queues(root)):
         name = member.decode(errors="replace")
-        flat = await term.engine.execute(shard, "HGETALL", keys.queue(root, name))
         try:
+            flat = await term.engine.execute(shard, "HGETALL", keys.queue(root, name))
             seen = read_queue(name, flat, -1)
         except UnrecognizedData:
             continue
@@ -69,16 +69,6 @@ async def _worker_infos(term: LeadershipTerm) -> dict[str, dict[str, Any]]:
     for some in chunks([name.decode(errors="replace") for name in names], PAGE):
         texts = await term.engine.execute(0, "MGET", *(keys.worker(root, one) for one in some))
         for name, text in zip(some, texts, strict=True):
-            info = _read(text)
-            if info is not None:
+            if info := parse_object(text or b""):
                 infos[name] = info
     return infos
-
-
-def _read(text: bytes | None) -> dict[str, Any] | None:
-    """A worker's info; None if it has gone, or is invalid."""
-    try:
-        info = None if text is None else read_json(text)
-    except ValueError:
-        return None
-    return info if isinstance(info, dict) else None

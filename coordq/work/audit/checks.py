@@ -143,14 +143,14 @@ def _add_unfinished(
 ) -> None:
     """Add a scheduled, ready or running task."""
     state, flags = start[1], start[3] or b"-"
-    queue, name = start[4].decode(), start[5].decode()
-    options = dict(_OPTION.findall(start[6].decode())) if start[6] else {}
+    queue, name = start[4].decode(errors="replace"), start[5].decode(errors="replace")
+    options = dict(_OPTION.findall(start[6].decode(errors="replace"))) if start[6] else {}
     # the flag h: it holds slots of limits
     expected.suspects += [("task", task_id)] if b"h" in flags else []
     if "d" in options and b"k" not in flags:
         expected.due.append(f"y{task_id}")
     if state == b"r":
-        expected.leased.append(f"{task_id}|{(start[2] or b'0').decode()}")
+        expected.leased.append(f"{task_id}|{(start[2] or b'0').decode(errors='replace')}")
         if b"x" in flags or b"k" in flags:
             expected.cancels.append(task_id)
         return
@@ -259,7 +259,9 @@ def recount_queue(
 
     def read(reply: Any) -> QueueRecount:
         large, flat = reply
-        return QueueRecount(tuple(name.decode() for name in large), tuple(_findings(shard, flat)))
+        return QueueRecount(
+            tuple(name.decode(errors="replace") for name in large), tuple(_findings(shard, flat))
+        )
 
     args: tuple[Argument, ...] = ("" if epoch is None else epoch, _mode(dry_run=dry_run), *queues)
     return Call("work/recount_queue", shard, args, read)
@@ -289,7 +291,13 @@ def count_queue_page(shard: int, queue: str, where: str, line: str, start: str) 
     def read(reply: Any) -> QueuePage:
         token, after, amount, size, flat = reply
         doubtful = dict(zip(flat[::2], map(int, flat[1::2]), strict=True))
-        return QueuePage(token.decode(), after.decode(), int(amount), int(size), doubtful)
+        return QueuePage(
+            token.decode(errors="replace"),
+            after.decode(errors="replace"),
+            int(amount),
+            int(size),
+            doubtful,
+        )
 
     return Call("work/count_queue_page", shard, (queue, where, line, start), read)
 
@@ -315,7 +323,9 @@ def count_unfinished_page(shard: int, flow_id: str, start: str) -> Call[FlowPage
     """Count a page of a flow. start: "0", then `FlowPage.after`."""
 
     def read(reply: Any) -> FlowPage:
-        return FlowPage(reply[0].decode(), reply[1].decode(), int(reply[2]))
+        return FlowPage(
+            reply[0].decode(errors="replace"), reply[1].decode(errors="replace"), int(reply[2])
+        )
 
     return Call("flow/count_unfinished_page", shard, (flow_id, start), read)
 

@@ -17,7 +17,7 @@ _ID: Final = 22
 
 def children_in(record: bytes) -> Iterator[str]:
     """The children in a record: those of its edges, and its fallback task."""
-    _, spec, *_ = record.split(b"\n", 2)
+    spec = record.partition(b"\n")[2].partition(b"\n")[0]
     for option in spec.split(b" ")[2:]:
         if option.startswith(b"e="):
             yield from _children(option[2:].split(b","))

@@ -72,7 +72,7 @@ def get_graph_page(flow_id: str, page: int) -> Call[FlowGraphPage]:
         pages, *rest = reply
         if not rest:
             return FlowGraphPage((), (), pages)
-        graph = check_shape(read_json(rest[0]), {"nodes": [[str]], "edges": [list]})
+        graph = check_shape(read_json(rest[0]), {"nodes": [[str]], "edges": [[(str, None)]]})
         records = zip(rest[1::3], rest[2::3], rest[3::3], strict=True)
         steps = tuple(
             read_step(row, life, spec, outcome)
