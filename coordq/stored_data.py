@@ -21,7 +21,7 @@ READ_ERRORS: Final = (
     UnrecognizedData,
 )
 """What code raises when data has another form than it expects."""
-NUMBER_MAX: Final = 2**53
+NUMBER_MAX: Final = 2**63
 TIME_MAX_MS: Final = 2**47
 """In the year 6429: `datetime` can show it."""
 

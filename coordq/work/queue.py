@@ -10,6 +10,7 @@ from coordq.errors import InvalidOption, UnrecognizedData
 from coordq.json_fields import JSONFields, parse_object
 from coordq.names import check_name
 from coordq.stored_data import (
+    check_shape,
     read_each,
     valid_fields,
 )
@@ -114,6 +115,7 @@ def read_queue(name: str, flat_fields: list[bytes], oldest_ms: int) -> Queue:
         settings = [int(word) for word in fields.get(b"settings", b"0 0 0 0 0").split(b" ")]
         paused, strict, max_backlog, resume_at, max_bytes, *unfair = settings
         counters = {key: max(0, int(fields.get(key.encode(), b"0"))) for key in _COUNTERS}
+        check_shape([*settings, *counters.values()], [int])
     except ValueError as error:
         raise UnrecognizedData(
             f"The HASH of queue {name!r} holds a field that coordq did not write: {error}. "

@@ -23,7 +23,8 @@ local index = KEYS[1] .. 'breakers'
 local subjects, found = ARGV, {}
 if #subjects == 0 then subjects = redis.call('ZREVRANGE', index, 0, MOST - 1) end
 for _, subject in ipairs(subjects) do
-  local breaker = load_breaker(subject, true)
+  local wanted = #ARGV > 0 or redis.call('TYPE', KEYS[1] .. 'breaker:' .. subject).ok == 'hash'
+  local breaker = wanted and load_breaker(subject, true) or {}
   if not breaker.known then redis.call('ZREM', index, subject) end
   if breaker.known or #ARGV > 0 then
     found[#found + 1] = {

@@ -16,7 +16,8 @@ Returns  {now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, 
 ]]
 --- @include lib/clock
 local since, moved_key = tonumber(ARGV[1]), KEYS[1] .. 'agents:moved'
-local revision = tonumber(redis.call('GET', KEYS[1] .. 'agents:revision') or '0') or 0
+local revision =
+  tonumber(string.sub(string.match(redis.call('GET', KEYS[1] .. 'agents:revision') or '', '^%d*'), 1, 16)) or 0
 local oldest = tonumber(redis.call('ZRANGE', moved_key, 0, 0, 'WITHSCORES')[2] or '0')
 local all = since == 0 or since > revision or since < oldest
 local records = {}

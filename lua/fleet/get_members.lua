@@ -22,6 +22,6 @@ for i = 1, #heartbeats, 2 do
 end
 local policy = redis.call('HMGET', KEYS[1] .. 'policy', 'expect', 'writable')
 return {
-  now, heartbeats, infos, redis.call('HGETALL', KEYS[1] .. 'members'), tonumber(policy[1] or '0'),
-  tonumber(policy[2] or '0'), redis.call('GET', KEYS[1] .. 'read-only'),
+  now, heartbeats, infos, redis.call('HGETALL', KEYS[1] .. 'members'), tonumber(policy[1] or '0') or 0,
+  tonumber(policy[2] or '0') or 0, redis.call('GET', KEYS[1] .. 'read-only'),
 }

@@ -24,7 +24,7 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local members_key, policy_key = KEYS[1] .. 'members', KEYS[1] .. 'policy'
-local seen = tonumber(redis.call('HGET', members_key, '*seen') or '0')
+local seen = tonumber(redis.call('HGET', members_key, '*seen') or '0') or 0
 local last_seen = tonumber(ARGV[2])
 if last_seen > seen then redis.call('HSET', members_key, '*seen', ARGV[2]) end
 
@@ -42,5 +42,5 @@ for _, field in ipairs({ '*seen', '*detector_state' }) do known = known - redis.
 local operator_policy = redis.call('HMGET', policy_key, 'expect', 'writable')
 return {
   now, math.max(seen, last_seen), math.max(0, redis.call('PTTL', KEYS[1] .. 'reclaim-grace')), known, heartbeats, infos,
-  tonumber(operator_policy[1] or '0'), tonumber(operator_policy[2] or '0'),
+  tonumber(operator_policy[1] or '0') or 0, tonumber(operator_policy[2] or '0') or 0,
 }

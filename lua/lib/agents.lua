@@ -23,7 +23,7 @@ local new_revision = nil
 local function next_revision()
   local key = KEYS[1] .. 'agents:revision'
   if not new_revision then
-    local last = tonumber(redis.call('GET', key) or '0') or 0
+    local last = tonumber(string.sub(string.match(redis.call('GET', key) or '', '^%d*'), 1, 16)) or 0
     new_revision = string.format('%.0f', math.max(last + 1, now_us))
     redis.call('SET', key, new_revision)
   end

@@ -88,7 +88,7 @@ local function load_breaker(subject, looks)
     if state == 'open' then
       breaker['until'] = string.format('%.0f', now + breaker.recovery_ms)
       breaker.set_fields('until', breaker['until'])
-      redis.call('HINCRBY', key, 'opened', 1)
+      redis.pcall('HINCRBY', key, 'opened', 1)
     end
     local kinds = { open = 'breaker-opened', closed = 'breaker-closed' }
     add_leader_event('0', kinds[state] or 'breaker-half-open', subject, why)

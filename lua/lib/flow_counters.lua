@@ -3,7 +3,8 @@ lib/flow_counters: reads a flow's HASH, and adds the fields that are computed: s
 ]]
 -- Returns {field, value, ...}; empty when there is no such flow.
 local function flow_fields_of(flow)
-  local flat, facts = redis.call('HGETALL', KEYS[1] .. 'flow:' .. flow), {}
+  local flat, facts = redis.pcall('HGETALL', KEYS[1] .. 'flow:' .. flow), {}
+  if flat.err then return { 'created', 'a key of another type' } end -- which the client cannot read
   if #flat == 0 then return flat end
   for at = 1, #flat, 2 do facts[flat[at]] = flat[at + 1] end
   local succeeded = tonumber(facts.total or 0) or 0

@@ -10,7 +10,8 @@ and gets the same tasks.
 local function reserve_fences(amount)
   -- must not fail, whatever the key holds: these tasks have left their ready lists already
   local last = redis.pcall('GET', KEYS[1] .. 'fence')
-  local first = math.max((type(last) == 'string' and tonumber(last) or 0) + 1, now_us)
+  last = type(last) == 'string' and tonumber(last) or 0
+  local first = math.max(last < 2 ^ 53 and last + 1 or 0, now_us)
   redis.call('SET', KEYS[1] .. 'fence', string.format('%.0f', first + amount - 1))
   return first
 end

@@ -236,6 +236,7 @@ local function make_flows()
     local place = redis.call('HGET', KEYS[1] .. 'edge-progress', id)
     if not place then return nil end
     local edges_done, status = string.match(place, '^(%d+) (.)$')
+    if not edges_done then return nil end
     local parent = task and parent_from(task) or { id = id, ended = 's', flow = id }
     parent.edges_done, parent.resumed = tonumber(edges_done), true
     parent.is_handled, parent.is_passed_on = status == 't', status == 'p'

@@ -25,12 +25,17 @@ local function make_edge_resolver(count_for_flow)
     due[#due + 1] = member
   end
 
+  local function fail_unreadable(task)
+    end_task(task, 'f', reason_json('unrecognized-data', 'what it waits for cannot be read'), 'unrecognized-data')
+  end
+
   -- Releases a task that waits for no other any more: it runs, or waits for what its spec names.
   function resolver.release(task)
     remove_from_backlog(task)
     local condition = option(task, 'w')
     local delay_ms = tonumber(option(task, 'D') or 0)
     if condition and condition ~= 't' then
+      if not get_waits().get(task) then return fail_unreadable(task) end
       local outcome = get_waits().begin_step(task)
       if outcome then end_task(task, 's', outcome, '') end
       return
@@ -145,10 +150,18 @@ local function make_edge_resolver(count_for_flow)
   local function count_edges(counted)
     for _, sum in ipairs(sum_by_child(counted)) do
       local key = KEYS[1] .. 'pending-parents:' .. sum.child
-      local left = redis.call('HINCRBY', key, 'left', -sum.left)
-      if sum.has_exceptions then
+      local left = redis.pcall('HINCRBY', key, 'left', -sum.left)
+      if type(left) ~= 'number' then
+        redis.call('UNLINK', key)
+        local task = load_record(sum.child)
+        if task and task.state == 'w' then
+          remove_from_backlog(task)
+          fail_unreadable(task)
+        end
+        left = -1
+      elseif sum.has_exceptions then
         for _, effect in ipairs({ 'neutral', 'lost', 'skip', 'ignored' }) do
-          if sum[effect] then redis.call('HINCRBY', key, effect, sum[effect]) end
+          if sum[effect] then redis.pcall('HINCRBY', key, effect, sum[effect]) end
         end
       end
       -- a plain join is read once, when its last parent has ended

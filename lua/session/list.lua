@@ -17,7 +17,8 @@ for i, id in ipairs(page) do
   for _, text in ipairs(redis.call('HVALS', KEYS[1] .. 'bus:participants:' .. id)) do
     if string.sub(text, 1, 1) == 'j' then participants = participants + 1 end
   end
+  local fields = redis.pcall('HGETALL', KEYS[1] .. 'bus:session:' .. id)
   found[i] = { id, redis.call('ZSCORE', KEYS[1] .. 'bus:sessions', id) or '0',
-    redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. id), participants }
+    fields.err and {} or fields, participants }
 end
 return found

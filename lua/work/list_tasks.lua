@@ -97,11 +97,11 @@ local seen = {}
 for i, text in ipairs(redis.call('MGET', unpack(keys))) do
   local task = text and parse_record(text)
   local wanted = task and task.state == state and (queue == '' or task.queue == queue)
-  if text and not task and state == 'f' and queue == '' then wanted = true end
+  if not task and state == 'f' and queue == '' then wanted = text or redis.call('EXISTS', keys[i]) == 1 end
   if wanted and not seen[ids[i]] then
     seen[ids[i]] = true
     reply[#reply + 1] = ids[i]
-    reply[#reply + 1] = text
+    reply[#reply + 1] = text or ''
   end
 end
 return reply

@@ -25,6 +25,7 @@ from coordq import Client, Flow, connect
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import CoordqError, ScriptError, UnrecognizedData
 from coordq.fleet.leader_reports import get_leader_reports
+from coordq.fleet.spawner_registry import register_spawner
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.root import cli
 from coordq.runtime.supervisor.service_list import services
@@ -54,9 +55,13 @@ end
 """
 
 
-def fill(client: Client) -> list[str]:
-    """Stores records of every kind. Returns the commands that show single ones."""
+def store_work(client: Client) -> list[str]:
+    """Stores tasks, a flow and what belongs to them. Returns the commands that show single ones."""
     client.limits.set("api", rate="100/s", concurrency=10)
+    client.queues.set("default", max_backlog=1000)
+    client.fleet.set_expected_size(1)
+    spawner = {"name": "f", "instance": "i", "groups": [{"name": "g", "workers": [{"pid": 1}]}]}
+    client.engine.run(register_spawner("f", spawner, instance="i", ttl_ms=600_000))
     client.tenants.set_weight("acme", 2)
     done = client.tasks.enqueue("talkative", {"lines": 1}, limits=("api",))
     done.result(60)
@@ -69,8 +74,18 @@ def fill(client: Client) -> list[str]:
     client.schedules.add("often", "idle", every=3600)
     client.schedules.trigger("often")
     flow = Flow("report")
-    flow.approval("ship", "Ship it?", after=[flow.task("idle", {"n": flow.task("idle")})])
+    first = flow.task("idle")
+    flow.branch(first, ("score > 1", flow.task("other")), otherwise=flow.task("other"))
+    flow.approval("ship", "Ship it?", after=[flow.task("idle", {"n": first}), first])
     flow_id = client.flows.run(flow).id
+    return [
+        *(f"{verb} {task.id}" for verb in ("show", "why") for task in (done, failed, ready, large)),
+        *(f"logs {done.id}", f"flow show {flow_id}", "schedule show often", "limit show api"),
+    ]
+
+
+def store_agents(client: Client) -> list[str]:
+    """Stores agents and what passes between them. Returns the commands that show single ones."""
     for name in ("ann", "bob"):
         client.agents.register(name, role="expert", ttl=3600, load=0.2)
     client.agents.register("eve", ttl=3600, stand_ins=["bob"])
@@ -87,9 +102,10 @@ def fill(client: Client) -> list[str]:
         news.receive_many(1, 60)[0].reject("no")
     client.bus.publish("news", {"n": 2}, sender="ann")
     return [
-        *(f"{verb} {task.id}" for verb in ("show", "why") for task in (done, failed, ready, large)),
-        *(f"logs {done.id}", f"flow show {flow_id}", f"session show {session.id}", "bus show news"),
-        *("schedule show often", "agent show ann", "limit show api", "breaker show model"),
+        f"session show {session.id}",
+        "bus show news",
+        "agent show ann",
+        "breaker show model",
         "topology show",
     ]
 
@@ -157,7 +173,7 @@ def damages(redis: Any, keys: list[bytes], random: Random) -> list[tuple[Any, ..
 
 
 def origin_of(error: BaseException) -> str:
-    if isinstance(error, ScriptError):
+    if isinstance(error, ScriptError) or "WRONGTYPE" in str(error):
         return re.sub(r"\w{40}", "", str(error))[:200]
     frames = traceback.extract_tb((error.__cause__ or error).__traceback__)
     ours = [one for one in frames if "/coordq/" in one.filename][-3:]
@@ -174,10 +190,12 @@ def test_every_reader_survives_every_damaged_value(
     faults: dict[str, str] = {}
     with redis, connect(url, namespace=namespace) as client:
         fleet = [new_worker(url, processes=1, lease_s=600), new_supervisor(url)]
-        singles = fill(client)
+        singles = store_work(client) + store_agents(client)
         wait_until(
             lambda: len(client.engine.run(get_leader_reports())) > 1, what="the leader's reports"
         )
+        members = f"cq:{{{namespace}.0}}:members"
+        wait_until(lambda: b"health" in b"".join(redis.hvals(members)), what="a member")
         redis.eval(COPY_DATABASE, 0, 0, 1)
         for process in fleet:
             process.__exit__(None, None, None)

@@ -161,7 +161,9 @@ class Audit:
         for digests in chunks(indexes.get("unique", ())):
             names = (keys.unique(self.root, digest) for digest in digests)
             holders = yield self._command("MGET", *names)
-            records = yield from self._records([(one or b"-").decode() for one in holders])
+            records = yield from self._records(
+                [(one or b"-").decode(errors="replace") for one in holders]
+            )
             yield from self._repair(checks.ended_holders(digests, records))
 
     def _check_listeners(self, name: str) -> Operation[None]:
@@ -187,7 +189,7 @@ class Audit:
             while True:
                 words = ("LRANGE", key, last - LIST_PAGE + 1, last)
                 entries = yield self._command(*words)
-                unseen.difference_update(entry[:22].decode() for entry in entries)
+                unseen.difference_update(entry[:22].decode(errors="replace") for entry in entries)
                 if len(entries) < LIST_PAGE or not unseen:
                     break
                 last -= LIST_PAGE
@@ -301,7 +303,7 @@ class Audit:
                     lines = yield from self._ready_lists(queue)
                     places += [("line", one) for one in lines]
                     slots = yield self._command("SMEMBERS", keys.limits_with_waiting(self.root))
-                    places += [("park", one.decode()) for one in slots]
+                    places += [("park", one.decode(errors="replace")) for one in slots]
         return first, {
             "ready": sums["line"].count + sums["park"].count,
             "scheduled": sums["due"].count,
@@ -313,10 +315,10 @@ class Audit:
         """Returns the ready lists of a queue; a fair one has a list for each tenant."""
         lines: list[str] = []
         heads = yield self._command("ZRANGE", keys.ready_index(self.root, queue), 0, -1)
-        for line in (one.decode() for one in heads):
+        for line in (one.decode(errors="replace") for one in heads):
             if line.endswith("~"):
                 tenants = yield self._command("ZRANGE", keys.fair(self.root, queue, line), 0, -1)
-                lines += [line + tenant.decode() for tenant in tenants]
+                lines += [line + tenant.decode(errors="replace") for tenant in tenants]
             else:
                 lines.append(line)
         return lines

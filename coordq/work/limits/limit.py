@@ -22,6 +22,7 @@ from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
 from coordq.stored_data import (
     READ_ERRORS,
+    check_shape,
 )
 from coordq.suggestions import did_you_mean
 from coordq.wording import format_decimal
@@ -311,7 +312,7 @@ def read_limit(slot: str, text: bytes | None) -> Limit | None:
         given = read_json(text.split(b" ", 8)[8])
         for field in ("rate", "budget"):
             if field in given:
-                given[field] = tuple(given[field])
+                given[field] = tuple(check_shape(given[field], [float]))
         return Limit(slot, **given)
     except READ_ERRORS:
         return None

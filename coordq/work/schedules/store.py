@@ -13,6 +13,7 @@ from coordq.errors import CoordqError
 from coordq.json_fields import JSONFields
 from coordq.stored_data import (
     READ_ERRORS,
+    count_or_zero,
     read_ms,
 )
 from coordq.work.enqueue import TaskRequest, queue_full_error
@@ -251,9 +252,9 @@ def _read_view(
             anchor_ms=read_ms(fields["anchor"]),
             paused=fields["paused"] == b"1",
             added_ms=read_ms(fields["added"]),
-            fired=int(fields.get("fired", 0)),
-            skipped=int(fields.get("skipped", 0)),
-            missed_occurrences=int(fields.get("missed", 0)),
+            fired=count_or_zero(fields.get("fired")),
+            skipped=count_or_zero(fields.get("skipped")),
+            missed_occurrences=count_or_zero(fields.get("missed")),
             last_ms=last or None,
             note=fields.get("note", b"").partition(b" ")[2].decode(),
             runs=tuple(_read_runs(fields.get("runs", b"").decode(), states.decode())),
