@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 from math import inf
-from typing import TypeGuard
+from typing import Final, TypeGuard
 
 from coordq.errors import InvalidOption
+
+DIGITS_MAX: Final = 4300
+"""Of an integer: Python reads no longer ones from JSON."""
+
+
+def has_long_number(text: bytes) -> bool:
+    """Whether JSON may hold an integer that is too long to be read. Looks at samples only."""
+    step = DIGITS_MAX // 2
+    return any(text[at : at + step].isdigit() for at in range(0, len(text), step))
 
 
 def is_whole(value: object, least: float = -inf, most: float = inf) -> TypeGuard[int]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from pydantic_core import from_json, to_json
 
 from coordq.errors import InvalidMessage, PayloadTooLarge
+from coordq.number_validation import DIGITS_MAX, has_long_number
 
 BODY_MAX: Final = 1024 * 1024
 """Bytes of JSON in one message, before compression."""
@@ -28,6 +29,8 @@ def dump(body: Any, *, compress: bool = False) -> bytes:
         _check(body)
     try:
         text = to_json(body)
+        if len(text) > DIGITS_MAX and has_long_number(text):
+            from_json(text)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         why = "the text holds half a surrogate pair" if "surrogate" in str(error) else str(error)
         raise _invalid(why) from error

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from collections.abc import Mapping
 from typing import Any, Final
 
 from pydantic_core import to_json
 
 from coordq.errors import InvalidArguments, PayloadTooLarge
+from coordq.number_validation import DIGITS_MAX, has_long_number
 
 PAYLOAD_MAX: Final = 1024 * 1024
 """Bytes of JSON that the arguments, or the result, of a task may take."""
@@ -18,10 +18,6 @@ DEPTH_MAX: Final = 100
 VALUES_MAX: Final = 2**19
 """PAYLOAD_MAX has no room for more; the check ends for a list that contains itself many times."""
 
-DIGITS_MAX: Final = 4300
-"""Of an integer: Python reads no longer ones from JSON."""
-
-_LONG: Final = re.compile(rb"[0-9]{4301}")
 _FLAT: Final = frozenset({str, int, bool, type(None)})
 
 
@@ -47,7 +43,7 @@ def dump_args(name: str, args: Any) -> bytes:
             "allowed. Store the data elsewhere and pass where it is.",
             size=len(text),
         )
-    if len(text) > DIGITS_MAX and _LONG.search(text):
+    if len(text) > DIGITS_MAX and has_long_number(text):
         _read_back(name, text)
     return text
 

@@ -7,6 +7,7 @@ no slot meanwhile, and then runs again from its start, on any worker.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -133,7 +134,7 @@ class DurableContext:
 
         async def save(backend: ContextBackendProtocol) -> None:
             await backend.checkpoint(self._claim, body)
-            self._waits_of_run().state = state
+            self._waits_of_run().state = json.loads(body)  # as a later run will find it
 
         return self._run_on_backend("checkpoint", save)
 

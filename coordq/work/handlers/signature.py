@@ -4,8 +4,8 @@ The arguments of a task are a JSON object, keyed by parameter name. The producer
 handler's signature, validates it by the type hints and writes it as JSON. The worker validates that
 JSON and gets the values that the handler expects. bytes are sent as base64. Values that JSON cannot
 represent (NaN, infinity, half a surrogate pair, keys that are not text and that no hint can
-restore) are refused, never changed. The context and the dependencies are not arguments, so they are
-not sent.
+restore) and values that would not arrive equal (`round_trip.py`) are refused, never changed. The
+context and the dependencies are not arguments, so they are not sent.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from coordq.work.handlers.injection import (
     make_plan,
     resolve_hint,
 )
+from coordq.work.handlers.round_trip import ValueChanged
 from coordq.work.handlers.type_codec import (
-    EXTRA,
     ArgumentCodec,
     NotJSONSerializable,
     ResultCodec,
@@ -237,17 +237,22 @@ class Signature:
         codec = self._codec_without(frozenset(deferred)) if deferred else self._codec()
         named = self._by_name(args, given)
         try:
-            values = codec.from_python(named)
+            values = codec.from_python(named) if codec.simple else named
+            for name, value in values.items():
+                self._check(name, value, exact=codec.simple)
+            return codec.to_jsonable(values)
+        except InvalidArguments:
+            raise
+        except ValueChanged as error:
+            name = str(error.location[0]) if error.location else self._find_culprit(named)
+            raise self._invalid(name, error.problem, path=error.path) from None
         except Exception as error:  # noqa: BLE001 - validators are the user's code
             raise self._convert_error(error) from None
-        for name, value in values.items():
-            hinted = name if name in self.parameters else EXTRA
-            self._check(name, value, exact=hinted in codec.exact)
-        try:
-            return codec.to_jsonable(values)
-        except Exception as error:
-            culprit, why = self._find_culprit(codec, values, error)
-            raise self._invalid(culprit, f"it cannot be written as JSON: {why}") from error
+
+    @property
+    def schema(self) -> Any:
+        """The pydantic-core schema of the arguments."""
+        return self._codec().schema
 
     def _codec(self) -> ArgumentCodec:
         if self._arguments is None:
@@ -296,17 +301,14 @@ class Signature:
         except NotJSONSerializable as error:
             raise self._invalid(name, str(error)) from None
 
-    @staticmethod
-    def _find_culprit(
-        codec: ArgumentCodec, values: Mapping[str, Any], error: Exception
-    ) -> tuple[str, str]:
-        """Which argument could not be written, and why."""
+    def _find_culprit(self, values: Mapping[str, Any]) -> str:
+        """The name of the first argument that cannot be written."""
         for name, value in values.items():
             try:
-                codec.to_jsonable({name: value})
-            except Exception as own:  # noqa: BLE001 - any failure names the culprit
-                return name, first_line(own)
-        return "", first_line(error)
+                self._codec_without(self.required - {name}).to_jsonable({name: value})
+            except Exception:  # noqa: BLE001 - any failure names the culprit
+                return name
+        return ""
 
     # The worker's side
 
@@ -330,8 +332,9 @@ class Signature:
             body = self._result.dump(value)
             check_result(body)
         except Exception as error:
+            fault = "cannot be read back" if isinstance(error, ValueChanged) else "is not JSON"
             raise ResultNotJSON(
-                f"task {self.task!r} returned a {type(value).__name__} that is not JSON:"
+                f"task {self.task!r} returned a {type(value).__name__} that {fault}:"
                 f" {first_line(error)}.",
                 task=self.task,
             ) from error

@@ -14,12 +14,14 @@ import reprlib
 import typing
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from inspect import Parameter
 from types import NoneType, UnionType
 from typing import Any, Final
 
 from coordq.errors import InvalidAgent, InvalidInput, PayloadTooLarge
+from coordq.number_validation import DIGITS_MAX, has_long_number
+from coordq.work.handlers.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 from coordq.work.payload import DEPTH_MAX
 
 if typing.TYPE_CHECKING:
@@ -39,6 +41,9 @@ CONFIG: Final = {
     "val_json_bytes": "base64",
     "ser_json_inf_nan": "constants",
 }
+_JSON_TYPES: Final = (str, int, float, NoneType, dict, list, tuple)
+_MASK: Final = b'"**********"'
+"""What pydantic writes in place of a secret."""
 
 
 class ResultNotJSON(InvalidInput):
@@ -55,12 +60,15 @@ class NotJSONSerializable(ValueError):
 def check_json(value: object, *, exact: bool) -> None:
     """Raise NotJSONSerializable if `value` holds what JSON cannot represent, at any depth.
 
-    exact: no hint will restore bytes or keys that are not text, so refuse them as well.
+    exact: no hint will restore the value, so refuse all types that JSON does not have.
     """
+    other_type = ""
     stack, left = [(value, 1)], VALUES_MAX
     while stack:
         item, depth = stack.pop()
         inner = _check_value(item, exact=exact)
+        if exact and not other_type and not isinstance(item, _JSON_TYPES):
+            other_type = type(item).__name__
         if inner is None:
             continue
         if depth > DEPTH_MAX:
@@ -71,6 +79,11 @@ def check_json(value: object, *, exact: bool) -> None:
         if left < 0:
             raise NotJSONSerializable(f"it holds more than {VALUES_MAX:,} values")
         stack.extend((part, depth + 1) for part in inner)
+    if other_type:
+        raise NotJSONSerializable(
+            f"{other_type} cannot be written as JSON and read back where no type hint names it:"
+            " convert it to text, numbers, lists and dicts"
+        )
 
 
 def _check_value(item: object, *, exact: bool) -> Collection[object] | None:
@@ -89,7 +102,7 @@ def _check_value(item: object, *, exact: bool) -> Collection[object] | None:
         raise NotJSONSerializable(
             "bytes are not JSON: annotate the parameter as bytes, or send text"
         )
-    if exact and hasattr(item, "__next__"):
+    if hasattr(type(item), "__next__"):
         raise NotJSONSerializable(
             f"a {type(item).__name__} can be read only once: make a list of it"
         )
@@ -234,8 +247,12 @@ class ArgumentCodec:
     from_json: Callable[[bytes], dict[str, Any]]
     from_python: Callable[[dict[str, Any]], dict[str, Any]]
     to_jsonable: Callable[[dict[str, Any]], dict[str, Any]]
-    exact: frozenset[str]
-    """Parameters whose hints cannot restore bytes or keys that are not text; "**": **kwargs."""
+    """With simple hints it takes what `from_python` gave. With others it takes the arguments as
+    they were given, validates them, and raises ValueChanged for what would not arrive equal."""
+    schema: Any
+    """The pydantic-core schema of the arguments."""
+    simple: bool
+    """Whether all hints are simple: they restore only what JSON has."""
 
 
 def compile_arguments(
@@ -254,20 +271,32 @@ def compile_arguments(
     Raises InvalidAgent, with the parameter, for a hint that cannot be used.
     """
     schemas = {name: simple_schema(hint) for name, hint in parameters.items()}
-    exact = frozenset(name for name, schema in schemas.items() if schema is not None)
     extra_schema = None if extra is Parameter.empty else simple_schema(extra)
-    if extra_schema is not None:
-        exact |= {EXTRA}
     if None not in schemas.values() and (extra is Parameter.empty or extra_schema is not None):
-        return _plain_arguments(schemas, required, extra_schema, exact, ignores_extra=ignores_extra)
-    shape, validator = _typed_arguments(
+        return _plain_arguments(schemas, required, extra_schema, ignores_extra=ignores_extra)
+    shape, adapter = _typed_arguments(
         task, parameters, required, extra, ignores_extra=ignores_extra
     )
+    read = partial(adapter.validator.validate_json, by_name=True)
+    convert = partial(adapter.validator.validate_python, by_name=True)
+
+    def write(values: dict[str, Any], **options: Any) -> bytes:
+        return _write_item(_serializer(shape), values, **options)
+
+    round_trip = RoundTrip(write, read, convert)
 
     def to_jsonable(values: dict[str, Any]) -> dict[str, Any]:
-        return dict(_serializer(shape).to_python([values], mode="json", warnings="none")[0])
+        return dict(json.loads(round_trip.dump(values)))
 
-    return ArgumentCodec(validator.validate_json, validator.validate_python, to_jsonable, exact)
+    return ArgumentCodec(read, convert, to_jsonable, adapter.core_schema, simple=False)
+
+
+def _write_item(serializer: Any, value: Any, *, exclude: Any = None, **options: Any) -> bytes:
+    """Write one value with the serializer for lists of its type."""
+    text: bytes = serializer.to_json(
+        [value], exclude=exclude and {0: exclude}, warnings="none", **options
+    )
+    return text[1:-1]
 
 
 @cache
@@ -286,7 +315,6 @@ def _plain_arguments(
     schemas: Mapping[str, CoreSchema | None],
     required: Collection[str],
     extra_schema: CoreSchema | None,
-    exact: frozenset[str],
     *,
     ignores_extra: bool,
 ) -> ArgumentCodec:
@@ -298,15 +326,14 @@ def _plain_arguments(
         if schema is not None
     }
     extra_behavior: ExtraBehavior = "ignore" if ignores_extra else "forbid"
-    validator = SchemaValidator(
-        core_schema.typed_dict_schema(
-            fields,
-            extras_schema=extra_schema,
-            extra_behavior=extra_behavior if extra_schema is None else "allow",
-        )
+    whole = core_schema.typed_dict_schema(
+        fields,
+        extras_schema=extra_schema,
+        extra_behavior=extra_behavior if extra_schema is None else "allow",
     )
+    validator = SchemaValidator(whole)
     return ArgumentCodec(
-        validator.validate_json, validator.validate_python, to_jsonable_python, exact
+        validator.validate_json, validator.validate_python, to_jsonable_python, whole, simple=True
     )
 
 
@@ -318,7 +345,7 @@ def _typed_arguments(
     *,
     ignores_extra: bool,
 ) -> tuple[Any, Any]:
-    """A TypedDict with these parameters as keys, and its validator."""
+    """A TypedDict with these parameters as keys, and its TypeAdapter."""
     from pydantic import TypeAdapter
     from typing_extensions import TypedDict
 
@@ -335,7 +362,7 @@ def _typed_arguments(
     try:
         shape = TypedDict(task, fields, **extra_items)  # type: ignore[misc]
         shape.__pydantic_config__ = config  # type: ignore[attr-defined]
-        return shape, TypeAdapter(shape).validator
+        return shape, TypeAdapter(shape)
     except Exception as error:
         culprit = next((name for name, hint in parameters.items() if not _is_usable(hint)), EXTRA)
         raise InvalidAgent(
@@ -375,8 +402,8 @@ class ResultCodec:
 def compile_result(task: str, hint: Any) -> ResultCodec:
     """Make the codec for results with this hint. Raises InvalidAgent if it cannot be used.
 
-    Results are not validated by the hint: the work is done, so a result that does not fit is
-    written as plain JSON.
+    A result that does not fit the hint is written as plain JSON: the work is done, and a typed
+    reader gets an error. One that fits, but would be read as another value, is refused.
     """
     if simple_schema(hint) is not None:
         return ResultCodec(_dump_plain, lambda value: value)
@@ -389,16 +416,33 @@ def compile_result(task: str, hint: Any) -> ResultCodec:
         raise InvalidAgent(
             f"task {task!r}: the hint of its result cannot be used: {first_line(error)}", task=task
         ) from error
-    to_json, from_json = adapter.serializer.to_json, adapter.validator.validate_json
+    return _typed_result(adapter)
+
+
+def _typed_result(adapter: Any) -> ResultCodec:
+    from pydantic_core import ValidationError
+
+    write, validator = partial(_write_item, adapter.serializer), adapter.validator
+
+    def read(text: bytes) -> Any:
+        return validator.validate_json(b"[%b]" % text, by_name=True)[0]
+
+    def convert(value: Any) -> Any:
+        return validator.validate_python([value], by_name=True)[0]
+
+    round_trip = RoundTrip(write, read, convert, computed_fields=True)
 
     def dump(value: Any) -> bytes:
+        if hasattr(type(value), "__next__"):
+            value = list(value)
         check_json(value, exact=False)
-        return to_json([value], warnings="none")[1:-1]
+        try:
+            return round_trip.dump(value)
+        except ValidationError:
+            return _dump_plain(value)
 
     def load(value: Any) -> Any:
-        from pydantic_core import to_json as write
-
-        return from_json(b"[" + write(value) + b"]")[0]
+        return read(_dump_plain(value))
 
     return ResultCodec(dump, load)
 
@@ -408,12 +452,22 @@ def _dump_plain(value: Any) -> bytes:
         return b"null"
     from pydantic_core import to_json
 
-    return to_json(value, bytes_mode="base64", inf_nan_mode="constants")
+    body = to_json(value, bytes_mode="base64", inf_nan_mode="constants")
+    if body.find(_MASK) >= 0 and _holds_secret(value):
+        raise ValueChanged((), MASKED)
+    return body
+
+
+def _holds_secret(value: object) -> bool:
+    return is_secret(value) or any(map(_holds_secret, _check_value(value, exact=False) or ()))
 
 
 def check_result(body: bytes) -> None:
-    """Raise NotJSONSerializable for JSON text with NaN, infinity or too many levels."""
-    if b"NaN" in body or b"Infinity" in body:
+    """Raise NotJSONSerializable for JSON text with NaN, infinity or too many levels.
+
+    Raises ValueError for an integer that is too long to be read.
+    """
+    if b"NaN" in body or b"Infinity" in body or (len(body) > DIGITS_MAX and has_long_number(body)):
         json.loads(body, parse_constant=_refuse_constant)
     if body.count(b"[") + body.count(b"{") > DEPTH_MAX:
         check_json(json.loads(body), exact=False)

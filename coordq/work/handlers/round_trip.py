@@ -1,0 +1,212 @@
+"""Writes a typed value as JSON that is known to give the same value when it is read.
+
+pydantic does not promise that: it writes names and reads aliases, masks secrets, drops the fields
+of subclasses, and runs validators again. So the writer reads its own JSON as the receiver will, and
+compares. Messages name places and types, never values, which may be secret.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
+from functools import cache
+from typing import Any, Final
+
+Location = tuple[Any, ...]
+"""The field names, keys and indexes that lead to a part of a value."""
+
+MASKED: Final = (
+    "it is a secret, and would arrive as stars. Values are stored and shown as plain text: send "
+    "the name of the secret, or reveal it with a serializer"
+)
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+_SEQUENCES: Final = (list, tuple, deque)
+
+
+class ValueChanged(ValueError):
+    """A value would not arrive as it was sent."""
+
+    def __init__(self, location: Location, problem: str) -> None:
+        self.location = location
+        self.path = ".".join(str(part) for part in location)
+        self.problem = problem
+        super().__init__(f"{self.path}: {problem}" if location else problem)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RoundTrip:
+    """Writes the values of one type hint."""
+
+    write: Callable[..., bytes]
+    """Takes a value, and the options of pydantic's `to_json`."""
+    read: Callable[[bytes], Any]
+    convert: Callable[[Any], Any]
+    """Validates a Python value by the hint."""
+    computed_fields: bool = False
+    """Whether computed fields are written too, if the reader ignores them."""
+
+    def dump(self, value: Any) -> bytes:
+        """JSON that is read as `value`, or as what the hint makes of it in one validation.
+
+        Raises ValueChanged, and what `convert` raises for a value that does not fit the hint.
+        """
+        try:
+            return self._dump_as(value, expected=value)
+        except ValueChanged as error:
+            try:
+                duplicate = copy.deepcopy(value)  # validators may change their input
+            except Exception:  # noqa: BLE001 - objects of the user may raise anything
+                raise error from None
+        converted = self.convert(duplicate)
+        _compare(value, converted, (), objects_only=True)
+        try:
+            return self._dump_as(converted, expected=converted)
+        except ValueChanged as error:
+            try:  # a validator changes its own output again, so the reader needs the input
+                return self._dump_as(value, expected=converted)
+            except ValueChanged:
+                raise error from None
+
+    def _dump_as(self, value: Any, *, expected: Any) -> bytes:
+        """The first JSON form of `value` that is read as `expected`. Raises ValueChanged."""
+        tried: list[bytes] = []
+        changed = ValueChanged((), "it cannot be written as JSON")
+        for options in self._forms(value):
+            try:
+                text = self.write(value, **options)
+                if text not in tried:
+                    tried.append(text)
+                    _compare(expected, self.read(text), ())
+                    return text
+            except ValueChanged as error:
+                changed = error
+            except Exception as error:  # noqa: BLE001 - serializers and validators are the user's
+                changed = _failure(error)
+        raise changed
+
+    def _forms(self, value: Any) -> Iterator[dict[str, Any]]:
+        """Options for `write`, in order of preference."""
+        yield {"by_alias": True, "round_trip": not self.computed_fields}
+        exclude = _fields_without_init(value) or None
+        yield {"by_alias": True, "round_trip": True, "exclude": exclude}
+        yield {"by_alias": False, "round_trip": True, "exclude": exclude}
+
+
+def is_secret(value: object) -> bool:
+    """Whether it is one of pydantic's secrets, which are written as stars."""
+    return hasattr(type(value), "get_secret_value")
+
+
+def _failure(error: Exception) -> ValueChanged:
+    from pydantic_core import ValidationError
+
+    if isinstance(error, ValidationError):
+        first = error.errors()[0]
+        return ValueChanged(first["loc"], f"its JSON cannot be read back: {first['msg']}")
+    reason = str(error).partition("\n")[0]
+    return ValueChanged((), f"it cannot be written as JSON and read back: {reason}")
+
+
+def _fields_without_init(value: Any) -> dict[Any, Any]:
+    """The `init=False` fields of all dataclasses in a value, as pydantic's `exclude` takes them."""
+    parts = _parts(value) or {}
+    found: dict[Any, Any] = {
+        key: inner for key, part in parts.items() if (inner := _fields_without_init(part))
+    }
+    if dataclasses.is_dataclass(value):
+        found |= {field.name: True for field in dataclasses.fields(value) if not field.init}
+    return found
+
+
+@cache
+def _field_names(kind: Any) -> tuple[str, ...] | None:
+    """The fields of a dataclass or model; None for other classes."""
+    if dataclasses.is_dataclass(kind):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    fields = getattr(kind, "__pydantic_fields__", None)
+    return None if fields is None else tuple(fields)
+
+
+def _parts(value: Any) -> Mapping[Any, Any] | None:
+    """The values in a container, dataclass or model, by key, index or name; else None."""
+    names = _field_names(value.__class__)
+    if names is not None:
+        fields = {name: getattr(value, name, None) for name in names}
+        return fields | (getattr(value, "__pydantic_extra__", None) or {})
+    if isinstance(value, _SEQUENCES):
+        return dict(enumerate(value))
+    return value if isinstance(value, Mapping) else None
+
+
+def _kind(value: Any) -> Any:
+    """The class that must arrive. JSON has one kind of sequence, and one of mapping."""
+    kind = value.__class__
+    if _field_names(kind) is None:
+        return list if isinstance(value, _SEQUENCES) else dict
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
+def _compare(sent: Any, got: Any, at: Location, *, objects_only: bool = False) -> None:
+    """Raise ValueChanged for the first difference. Classes may define `==` to overlook fields.
+
+    objects_only: compare only the models and dataclasses in it, which are valid already.
+    """
+    sent_parts = _parts(sent)
+    if sent_parts is None:
+        _compare_single(sent, got, at, converted=objects_only)
+        return
+    if hasattr(type(got), "__next__") and not objects_only:  # the hint is Iterable
+        got = list(got)
+    got_parts, kind = _parts(got), _kind(sent)
+    is_object = kind is not list and kind is not dict
+    objects_only = objects_only and not (is_object and isinstance(sent, type(got)))
+    if got_parts is None or kind is not _kind(got) or sent_parts.keys() != got_parts.keys():
+        if not objects_only:
+            raise ValueChanged(at, _describe(sent, got))
+        return
+    for key, part in sent_parts.items():
+        if type(part) not in _SCALARS or part != got_parts[key]:
+            _compare(part, got_parts[key], (*at, key), objects_only=objects_only)
+    if is_object:
+        _compare_private(sent, got, at)
+
+
+def _compare_single(sent: Any, got: Any, at: Location, *, converted: bool) -> None:
+    if not converted and not _equal(sent, got):
+        raise ValueChanged(at, _describe(sent, got))
+    if isinstance(sent, str) and isinstance(got, bytes) and sent.encode() != got:
+        raise ValueChanged(at, "text would be read as base64: give bytes")
+
+
+def _compare_private(sent: Any, got: Any, at: Location) -> None:
+    """Compare the private attributes of models, except those without `==`, such as locks."""
+    for name, part in (getattr(sent, "__pydantic_private__", None) or {}).items():
+        if type(part).__eq__ is not object.__eq__ and part != getattr(got, name, None):
+            raise ValueChanged((*at, name), "a private attribute is not sent: make it a field")
+
+
+def _equal(sent: Any, got: Any) -> bool:
+    if isinstance(sent, datetime) and isinstance(got, datetime):
+        # `==` between time zones is always false in the hour in which the clocks change.
+        return sent == got or sent.isoformat() == got.isoformat()
+    same = sent == got
+    return bool(same.all() if hasattr(same, "all") else same)  # arrays compare by element
+
+
+def _describe(sent: Any, got: Any) -> str:
+    if is_secret(sent):
+        return MASKED
+    if type(sent) is not type(got) and got is not None:
+        return (
+            f"it would arrive as {type(got).__name__}, not as {type(sent).__name__}: name its type"
+            " in the hint, and give the members of a union a field that tells them apart"
+        )
+    if isinstance(sent, Mapping):
+        return "it would arrive with other keys: name their type in the hint"
+    return (
+        "it would arrive with another value: send it in a field that is written and read (not"
+        " exclude=True or init=False), with validators that leave a valid value as it is"
+    )

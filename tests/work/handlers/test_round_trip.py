@@ -1,0 +1,241 @@
+"""Every typed value arrives equal, or is refused where it is written."""
+
+import json
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum, Flag
+from typing import Annotated, Any, NamedTuple
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from pydantic import AfterValidator, AliasPath, BaseModel, Field, SecretStr, create_model
+from typing_extensions import TypedDict
+
+from coordq.bus import body
+from coordq.errors import InvalidArguments, InvalidInput, InvalidMessage
+from coordq.work.handlers.signature import Signature
+from coordq.work.handlers.type_codec import ResultNotJSON
+from coordq.work.handlers.wait_state import dump_checkpoint
+from coordq.work.payload import dump_args
+
+Color = Enum("Color", {"RED": "red", "BLUE": 2})
+Rights = Flag("Rights", ["READ", "WRITE"])
+Doubled = Annotated[int, AfterValidator(lambda number: number * 2)]
+
+
+class Animal(BaseModel):
+    """Has a subclass, and a private attribute."""
+
+    name: str = ""
+    _seen: int = 0
+
+
+class Dog(Animal):
+    """Has a field that its base lacks."""
+
+    tricks: int = 0
+
+
+class Square(BaseModel, extra="forbid"):
+    """Cannot read its own computed field."""
+
+    side: int
+
+    @pydantic.computed_field
+    def area(self) -> int:
+        return self.side**2
+
+
+class Counted(BaseModel):
+    """Changes itself whenever it is validated."""
+
+    times: int = 0
+
+    @pydantic.model_validator(mode="after")
+    def count(self) -> "Counted":
+        self.times += 1
+        return self
+
+
+@dataclass
+class Line:
+    """Derives a field, which `==` overlooks."""
+
+    price: int
+    total: int = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        self.total = self.price * 2
+
+
+def sign(hint: Any) -> Signature:
+    def handler(it: Any) -> Any: ...
+
+    handler.__annotations__ = {"it": hint, "return": hint}
+    return Signature(handler, task="handler")
+
+
+def as_argument(signature: Signature, value: Any) -> Any:
+    return signature.bind_json(dump_args("handler", signature.bind((value,), {})))["it"]
+
+
+def as_result(signature: Signature, value: Any) -> Any:
+    return signature.load_result(json.loads(signature.dump_result(value)))
+
+
+def model(hint: Any, value: Any, **options: Any) -> Any:
+    """An instance of a new model with one field."""
+    return create_model("Model", x=(hint, Field(None, **options))).model_construct(x=value)
+
+
+def changed(value: Any, name: str) -> Any:
+    setattr(value, name, 7)
+    return value
+
+
+class Sample(NamedTuple):
+    """A value with its hint."""
+
+    hint: Any
+    value: Any
+    must_arrive: bool
+
+
+def samples(hint: Any, values: Any = None, *, must_arrive: bool = True) -> Any:
+    values = st.from_type(hint) if values is None else values
+    return values.map(lambda value: Sample(hint, value, must_arrive))
+
+
+def wrap(inner: Sample, kind: Any) -> Sample:
+    """The sample inside a container, a dataclass, or a model whose field has these options."""
+    hint, value, must_arrive = inner
+    if isinstance(kind, dict):
+        made = model(hint, value, **kind)
+        return Sample(type(made), made, must_arrive and "exclude" not in kind)
+    data = make_dataclass("Data", [("x", hint)])
+    typed_dict: Any = TypedDict
+    outer, made = {
+        "dataclass": (data, data(value)),
+        "TypedDict": (typed_dict("Row", {"x": hint}), {"x": value}),
+        "list": (list[hint], [value, value]),
+        "tuple": (tuple[int, hint], (1, value)),
+        "dict": (dict[int, hint], {1: value}),
+        "optional": (hint | None, value),
+    }[kind]
+    return Sample(outer, made, must_arrive)
+
+
+LEAVES = st.one_of(
+    *map(samples, (int, str, bool, date, time, UUID, Color, Rights, set[int], frozenset[date])),
+    samples(float, st.floats(allow_nan=False, allow_infinity=False)),
+    samples(Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
+    samples(datetime, st.datetimes(timezones=st.sampled_from([None, UTC]))),
+    samples(Square, st.builds(Square, side=st.integers())),
+    samples(Line, st.builds(Line, st.integers())),
+    *(samples(hint, must_arrive=False) for hint in (float, bytes, timedelta, str | date)),
+    samples(SecretStr, st.text().map(SecretStr), must_arrive=False),
+    samples(Animal, st.builds(Dog, tricks=st.integers()), must_arrive=False),
+    samples(Counted, st.builds(Counted), must_arrive=False),
+    samples(tuple[Any], st.tuples(st.dates() | st.sets(st.integers())), must_arrive=False),
+)
+FIELDS: list[dict[str, Any]] = [
+    {},
+    {"alias": "theX"},
+    {"serialization_alias": "out"},
+    {"validation_alias": AliasPath("deep", 0)},
+    {"exclude": True},
+]
+KINDS = st.sampled_from([*FIELDS, "dataclass", "TypedDict", "list", "tuple", "dict", "optional"])
+
+
+@settings(max_examples=300, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@given(LEAVES, st.lists(KINDS, max_size=3))
+def test_a_value_arrives_equal_or_is_refused(sample: Sample, kinds: list[Any]) -> None:
+    """Types are generated as well as values; what JSON can carry must not be refused."""
+    for kind in kinds:
+        sample = wrap(sample, kind)
+    signature = sign(sample.hint)
+
+    for write, carry in (
+        (lambda value: signature.bind((value,), {}), as_argument),
+        (signature.dump_result, as_result),
+    ):
+        try:
+            write(sample.value)
+        except (InvalidArguments, ResultNotJSON):
+            assert not sample.must_arrive
+        else:
+            assert carry(signature, sample.value) == sample.value
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "problem"),
+    [
+        (None, model(SecretStr, SecretStr("hunter2")), "x.*it is a secret"),
+        (None, model(Doubled, 4), "x.*another value"),
+        (None, model(Any, {1: 2}), "other keys"),
+        (None, changed(Line(1), "total"), "total.*init=False"),
+        (None, changed(Animal(), "_seen"), "_seen.*private"),
+        (None, Counted(), "times.*validators"),
+        (bytes, "abcd", "give bytes"),
+        (list[Animal], [Dog()], "as Animal, not as Dog"),
+        (Any, {"key": SecretStr("hunter2")}, "(?i)secret"),
+    ],
+)
+def test_a_refusal_names_the_place_and_the_cause(hint: Any, value: Any, problem: str) -> None:
+    """It shows no secret, and the caller's object stays as it was."""
+    signature, before = sign(hint or type(value)), repr(value)
+
+    with pytest.raises(InvalidArguments, match=problem) as caught:
+        signature.bind((value,), {})
+    with pytest.raises(ResultNotJSON, match=problem):
+        signature.dump_result(value)
+
+    assert caught.value.parameter == "it"
+    assert "hunter2" not in str(caught.value)
+    assert repr(value) == before
+
+
+def test_the_validator_of_a_parameter_takes_effect_once() -> None:
+    """The producer validates too, but must not send what the worker would change again."""
+    assert as_argument(sign(Doubled), 5) == 10
+
+
+def test_a_value_is_still_converted_by_its_hint() -> None:
+    """A dict may stand for a model, even for one with a random default."""
+    ticket = create_model("Ticket", id=(UUID, Field(default_factory=uuid4)))
+
+    assert isinstance(as_argument(sign(ticket), {}), ticket)
+
+
+def test_a_time_in_the_repeated_hour_arrives() -> None:
+    """Python calls it unequal to every time of another zone: that must not fail once a year."""
+    moment = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    assert as_argument(sign(datetime), moment).timestamp() == moment.timestamp()
+
+
+@pytest.mark.parametrize(
+    "value",
+    [date(2026, 1, 1), {1}, Color.RED, Dog(), Line(1), SecretStr("x"), 10**5000],
+    ids=lambda value: type(value).__name__,
+)
+def test_without_a_hint_only_json_is_accepted(value: Any) -> None:
+    """Nothing would restore the type of an untyped argument, a checkpoint or a message body."""
+    with pytest.raises(InvalidArguments):
+        sign(Any).bind(([value],), {})
+    with pytest.raises(InvalidInput):
+        dump_checkpoint("task", {"at": value})
+    with pytest.raises(InvalidMessage):
+        body.dump({"at": value})
+
+
+def test_a_result_that_no_reader_could_parse_is_refused() -> None:
+    """Python writes longer integers than it reads."""
+    with pytest.raises(ResultNotJSON, match="digits"):
+        sign(int).dump_result(10**5000)
