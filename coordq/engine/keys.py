@@ -113,6 +113,11 @@ def marker(root: str, queue: str, route: str) -> str:
     return f"{root}marker:{queue}:{route}"
 
 
+def reroute(root: str, code_version: str) -> str:
+    """Scheduled tasks that workers of a code version may take at once: ZSET, expires."""
+    return f"{root}reroute:{code_version}"
+
+
 def space(root: str, queue: str) -> str:
     """Tokens that wake producers when a full queue has room: LIST, expires."""
     return f"{root}space:{queue}"

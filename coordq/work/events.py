@@ -22,6 +22,7 @@ EVENTS = (
     "cancelling",
     "retrying",
     "snoozed",
+    "rerouted",
     "released",
     "crashed",
     "lease-expired",

@@ -69,6 +69,11 @@ def _explain_dead_letter(task: Task) -> str:
     cause = f"{error.get('type', 'error')}: {_message(task)}"
     flow = task.spec.flow
     with_flow = f", or with the steps after it: `coordq flow retry {flow}`" if flow else ""
+    if "versions_tried" in error:
+        cause = (
+            f"{cause.rstrip('.')}. No live worker could read its arguments (versions of the code "
+            f"tried: {error['versions_tried']}): correct the call, or deploy a version that can"
+        )
     return (
         f"It is a dead letter ({reason}) after {task.attempt} of {task.max_attempts} attempts and "
         f"{task.crashes} crashes: {cause}. Retry it with `coordq dead-letter requeue {task.id}`"
@@ -79,6 +84,12 @@ def _explain_dead_letter(task: Task) -> str:
 def _explain_scheduled(task: Task) -> str:
     due = task.due_in_ms
     when = "now, at the next claim" if due is None or due <= 0 else f"in {format_duration(due)}"
+    if task.error and "rerouted_to" in task.error and task.error.get("fence") == task.fence:
+        return (
+            f"A worker could not read its arguments ({_message(task).rstrip('.')}). It waits for a "
+            "worker with another version of the code, and has used no attempt for that. Whether "
+            f"one is still alive is checked {when}."
+        )
     if task.attempt and task.error:
         return (
             f"Attempt {task.attempt} of {task.max_attempts} failed "
@@ -261,6 +272,11 @@ def _task_names(worker: WorkerView) -> set[str]:
 def _list_field(agent: dict[str, object], key: str) -> list[object]:
     value = agent.get(key, [])
     return value if isinstance(value, list) else []
+
+
+def can_claim(worker: WorkerView, task: Task) -> bool:
+    """Whether a worker serves the queue of a task, and has an agent for it."""
+    return task.queue in _queues_of(worker) and _can_run(worker, task)
 
 
 def _can_run(worker: WorkerView, task: Task) -> bool:

@@ -20,6 +20,7 @@ LETTERS: Final = {
     "cancelled": "c",
     "suspend": "p",
     "rate-limited": "k",
+    "reroute": "h",
 }
 
 
@@ -31,7 +32,8 @@ class TaskOutcome:
     """succeeded, retry, failed (a dead letter), snooze, release (back to the front of its ready
     list), cancelled or suspend (it waits, and holds no slot). Snooze, release and suspend do not
     count as an attempt. rate-limited is a snooze that also pauses a limit for the whole fleet;
-    `body` names the limit."""
+    `body` names the limit. reroute is a snooze that workers of one code version may cut short;
+    `body` is an error that names it in "rerouted_to"."""
     id: str
     fence: int
     body: bytes = b""

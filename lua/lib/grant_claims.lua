@@ -156,13 +156,28 @@ local function wake_others(queues, served)
   end
 end
 
+local function get_reroute()
+--- @include lib/reroute
+  return reroute
+end
+
 -- queues: in the caller's order of preference. served: ' route route ... '. Returns the tasks, and 1 when there
 -- may be more. Returns none while the fleet is read-only, see lib/read_only.
 local function choose_tasks(queues, served, want)
   local SCAN_MAX = 1000
-  limits_exist = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses') > 0
+  local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
+  -- one command asks for all that is rare
+  limits_exist = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses',
+    reroute_key) > 0
   if limits_exist and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return {}, 0 end
   local tasks, seen, scanned = {}, {}, 0
+  local rerouted, more_rerouted
+  if limits_exist and redis.call('EXISTS', reroute_key) == 1 then
+    rerouted, more_rerouted = get_reroute().take(reroute_key, want)
+    for _, task in ipairs(rerouted) do
+      if get_admission().admit(task, task.id) == true then tasks[#tasks + 1], seen[task.id] = task, true end
+    end
+  end
   for name in string.gmatch(queues, '[^ ]+') do
     while #tasks < want and scanned < SCAN_MAX and not get_queue_settings(name).paused do
       local list, others = best_list(name, served)
@@ -174,7 +189,7 @@ local function choose_tasks(queues, served, want)
     end
   end
   if fairness_module then fairness_module.return_unused_turns() end
-  local full = #tasks >= want or scanned >= SCAN_MAX
+  local full = #tasks >= want or scanned >= SCAN_MAX or more_rerouted
   if limits_exist then tasks = get_admission().remaining(tasks) end
   return tasks, full and 1 or 0
 end

@@ -378,7 +378,7 @@ local function get_limits()
   function limits.end_claim(task, kind, delay_ms, body)
     if #kind > 1 and limits.has_flag(task, 'g') then limits.correct_cost(task, tonumber(string.sub(kind, 3))) end
     kind = string.sub(kind, 1, 1)
-    limits.release(task, kind == 'l' or kind == 'p')
+    limits.release(task, kind == 'l' or kind == 'p' or kind == 'h')
     if kind ~= 'k' then return kind end
     limits.pause(body, now + delay_ms)
     return 'z'

@@ -8,7 +8,8 @@ ARGV[2]  nonce     new for every call, the same when a call is repeated after a 
 ARGV[3]  want      how many at most, 1 to 1000
 ARGV[4]  lease_ms  how long they are held unless a heartbeat extends it
 ARGV[5]  queues    "queue queue ...", in order of preference
-ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends
+ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the first may be
+                   #<code version>, see lib/reroute
 
 Returns  {{id, record, ...}, next_due_ms, more, routes}
          record       with a total timeout it has one more line: the ms that are left of it

@@ -11,10 +11,11 @@ ARGV[5]  queues    as in work/claim
 ARGV[6]  served    as in work/claim
 ARGV[7...]         outcomes, each:
          kind      s succeeded | t retry | f failed for good | z snooze | l release | c cancelled |
-                   p suspend | k snooze, and pause a limit for all; "<kind> <units>": the real cost of the run
+                   p suspend | k snooze, and pause a limit for all | h reroute, see lib/reroute;
+                   "<kind> <units>": the real cost of the run
          member    "id|fence": the claim
-         delay_ms  for t, z and k; for p its timeout, 0 for none
-         body      JSON: the result (s), the error (t, f, c), the wait (p, see lib/suspend); k: a slot, see
+         delay_ms  for t, z, k and h; for p its timeout, 0 for none
+         body      JSON: the result (s), the error (t, f, c, h), the wait (p, see lib/suspend); k: a slot, see
                    lib/limit_slots
 
 Returns  {{verdict, ...}, {id, record, ...}, next_due_ms, more, routes}
@@ -67,11 +68,14 @@ local function finish()
     put_back(task, 'd', delay_ms, body, 'retrying')
   end
 
-  local function snooze_or_release(task, delay_ms, kind)
+  local function snooze_or_release(task, delay_ms, kind, body)
     task.attempt = math.max(0, task.attempt - 1)
     if end_if_cancelled(task, 'cancelled while it ran') then return end
     if kind == 'z' then
       put_back(task, 'd', delay_ms, nil, 'snoozed')
+    elseif kind == 'h' then
+      put_back(task, 'd', delay_ms, body, 'rerouted')
+      get_reroute().offer(task, delay_ms, body)
     else
       put_back(task, 'q', 0, nil, 'released')
     end
@@ -112,7 +116,7 @@ local function finish()
     elseif kind == 'p' then
       return wait_or_fail(task, delay_ms, body)
     else
-      snooze_or_release(task, delay_ms, kind)
+      snooze_or_release(task, delay_ms, kind, body)
     end
     return 'ok'
   end

@@ -149,6 +149,7 @@ _SENTENCES: Final[dict[str, Callable[[Event], str]]] = {
     "cancelling": lambda event: _with_detail(event, "cancellation requested from its worker"),
     "retrying": lambda event: _after_delay(event, "failed, retried"),
     "snoozed": lambda event: _after_delay(event, "postponed by its handler, continues"),
+    "rerouted": lambda _: "its arguments do not fit: left to another version of the code",
     "released": _released,
     "crashed": _crashed,
     "lease-expired": _lease_expired,

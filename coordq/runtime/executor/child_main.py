@@ -33,6 +33,7 @@ from coordq.runtime.executor.builtin_tasks import builtin
 from coordq.runtime.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.runtime.executor.context_clients import ContextClients
 from coordq.runtime.executor.executor import Executor
+from coordq.runtime.executor.rerouter import Rerouter, code_version
 from coordq.runtime.executor.input_loader import InputLoader
 from coordq.runtime.executor.isolated_process import Isolation
 from coordq.runtime.executor.loader import load
@@ -203,9 +204,17 @@ class ChildMain:
             slots=settings.concurrency,
         )
         await self._messages.subscribe()
+        self._add_consumers(agents, shared)
+
+    def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
+        engine = shared.engine
+        self._code_version = code_version(self._agents, (name for name, _ in self._queues))
+        self._executor.rerouter = Rerouter(engine, self._code_version)
         capabilities = [_capabilities(agent) for agent in agents]
         for shard in range(engine.shards):
-            claim_filter = ClaimFilter(capabilities, self._queues, rng=random.Random())
+            claim_filter = ClaimFilter(
+                capabilities, self._queues, rng=random.Random(), code_version=self._code_version
+            )
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
 
     def _ready_message(self) -> Message:
@@ -225,6 +234,7 @@ class ChildMain:
             "agents": agents,
             "profiles": profiles,
             "queues": queues,
+            "code_version": self._code_version,
             "schedules": self._schedules,
             "example": example_command(self._agents, queues) if self._settings.reload else "",
         }

@@ -25,7 +25,10 @@ class AgentCapabilities:
 
 
 class ClaimFilter:
-    """What one child claims on one shard. rng: draws the order of weighted queues."""
+    """What one child claims on one shard. rng: draws the order of weighted queues.
+
+    code_version: it also takes the tasks that are rerouted to this version.
+    """
 
     def __init__(
         self,
@@ -33,6 +36,7 @@ class ClaimFilter:
         queues: Sequence[tuple[str, int]],
         *,
         rng: random.Random,
+        code_version: str = "",
     ) -> None:
         self._agents = tuple(agents)
         self._queues = tuple(queues)
@@ -40,6 +44,8 @@ class ClaimFilter:
         self._fixed_order = " ".join(name for name, _ in queues)
         self._rng = rng
         self._tasks = sorted({name for agent in agents for name in agent.names})
+        if code_version:
+            self._tasks.append(f"#{code_version}")  # sorts before every name
         self._requirements: list[str] = []
         self.routes_version = 0
         self.routes = join_routes(self._tasks)

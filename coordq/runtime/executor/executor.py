@@ -46,6 +46,7 @@ from coordq.work.handlers.control_exceptions import Retry
 from coordq.work.payload import PAYLOAD_MAX
 
 if TYPE_CHECKING:
+    from coordq.runtime.executor.rerouter import Rerouter
     from coordq.work.claim import Claim
     from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.handler import Handler
@@ -109,6 +110,8 @@ class Executor:
         self.handlers = _handlers_of(agents)
         self.reporter: ReporterProtocol = reporter or NullReporter()
         self.grace_s = grace_s
+        self.rerouter: Rerouter | None = None
+        """Decides about tasks whose arguments do not fit; None: they are dead letters."""
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
@@ -233,7 +236,7 @@ class Executor:
         try:
             arguments = handler.bind_json(run.claim.args)
         except InvalidArguments as error:
-            refused = outcomes.invalid_arguments(run.claim, error)
+            refused = await self._unreadable(run, error)
             return await self._call_end_hooks(run, refused, error)
         if handler.batch is not None:
             return await self._run_batched(run, arguments)
@@ -251,6 +254,12 @@ class Executor:
         if run.reason is None and run.ctx is None:
             return self._succeeded(run, value)
         return await self._returned(run, value)
+
+    async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
+        """The outcome of a run whose arguments do not fit its handler."""
+        if self.rerouter is None or run.handler.handles_messages:
+            return outcomes.invalid_arguments(run.claim, error)
+        return await self.rerouter.outcome(run.claim, error)
 
     async def _run_with_middleware(
         self, run: Execution, arguments: dict[str, Any]

@@ -150,6 +150,7 @@ class ChildPool:
             match message.get("event"):
                 case "ready":
                     child.agents, child.queues = message["agents"], message["queues"]
+                    child.code_version = message.get("code_version", "")
                     if child.phase is ChildPhase.STARTING:
                         child.phase = ChildPhase.SERVING
                     self.ever_served = True

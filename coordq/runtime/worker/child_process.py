@@ -47,6 +47,7 @@ class ChildProcess:
         self.claim_table = claim_table
         self.phase = ChildPhase.STARTING
         self.started_at = clock.monotonic()
+        self.code_version = ""
         self.agents: list[dict[str, Any]] = []
         self.queues: list[str] = []
         self.stalled = False

@@ -292,6 +292,7 @@ class Worker:
             "processes": settings.processes,
             "queues": serving[-1].queues if serving else [name for name, _ in settings.queues],
             "agents": serving[-1].agents if serving else [],
+            "code_version": serving[-1].code_version if serving else "",
             "running": self._child_pool.running(),
             "succeeded": done.succeeded,
             "failed": done.failed,
