@@ -7,7 +7,6 @@ no slot meanwhile, and then runs again from its start, on any worker.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -15,6 +14,7 @@ from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 from coordq.errors import CrossShardDependency, InvalidInput, NoDurableContext
 from coordq.ids import is_id, shard_of
+from coordq.json_fields import read_json
 from coordq.names import check_key, check_name
 from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.control_exceptions import Suspended
@@ -134,7 +134,7 @@ class DurableContext:
 
         async def save(backend: ContextBackendProtocol) -> None:
             await backend.checkpoint(self._claim, body)
-            self._waits_of_run().state = json.loads(body)  # as a later run will find it
+            self._waits_of_run().state = read_json(body)  # as a later run will find it
 
         return self._run_on_backend("checkpoint", save)
 

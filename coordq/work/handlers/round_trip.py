@@ -12,7 +12,7 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
-from functools import cache
+from functools import lru_cache
 from typing import Any, Final
 
 Location = tuple[Any, ...]
@@ -105,7 +105,8 @@ def _failure(error: Exception) -> ValueChanged:
 
     if isinstance(error, ValidationError):
         first = error.errors()[0]
-        return ValueChanged(first["loc"], f"its JSON cannot be read back: {first['msg']}")
+        at = first["loc"][1:] if first["loc"][:1] == (0,) else first["loc"]  # results are in a list
+        return ValueChanged(at, f"its JSON cannot be read back: {first['msg']}")
     reason = str(error).partition("\n")[0]
     return ValueChanged((), f"it cannot be written as JSON and read back: {reason}")
 
@@ -121,7 +122,7 @@ def _fields_without_init(value: Any) -> dict[Any, Any]:
     return found
 
 
-@cache
+@lru_cache(maxsize=1024)
 def _field_names(kind: Any) -> tuple[str, ...] | None:
     """The fields of a dataclass or model; None for other classes."""
     if dataclasses.is_dataclass(kind):
@@ -132,6 +133,8 @@ def _field_names(kind: Any) -> tuple[str, ...] | None:
 
 def _parts(value: Any) -> Mapping[Any, Any] | None:
     """The values in a container, dataclass or model, by key, index or name; else None."""
+    if type(value) is dict:
+        return value
     names = _field_names(value.__class__)
     if names is not None:
         fields = {name: getattr(value, name, None) for name in names}
@@ -141,11 +144,11 @@ def _parts(value: Any) -> Mapping[Any, Any] | None:
     return value if isinstance(value, Mapping) else None
 
 
-def _kind(value: Any) -> Any:
+@lru_cache(maxsize=1024)
+def _kind(kind: Any) -> Any:
     """The class that must arrive. JSON has one kind of sequence, and one of mapping."""
-    kind = value.__class__
     if _field_names(kind) is None:
-        return list if isinstance(value, _SEQUENCES) else dict
+        return list if issubclass(kind, _SEQUENCES) else dict
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
@@ -158,12 +161,12 @@ def _compare(sent: Any, got: Any, at: Location, *, objects_only: bool = False) -
     if sent_parts is None:
         _compare_single(sent, got, at, converted=objects_only)
         return
-    if hasattr(type(got), "__next__") and not objects_only:  # the hint is Iterable
+    if isinstance(got, Iterator) and not objects_only:  # the hint is Iterable
         got = list(got)
-    got_parts, kind = _parts(got), _kind(sent)
+    got_parts, kind = _parts(got), _kind(sent.__class__)
     is_object = kind is not list and kind is not dict
     objects_only = objects_only and not (is_object and isinstance(sent, type(got)))
-    if got_parts is None or kind is not _kind(got) or sent_parts.keys() != got_parts.keys():
+    if got_parts is None or kind is not _kind(got.__class__) or sent_parts.keys() != got_parts.keys():
         if not objects_only:
             raise ValueChanged(at, _describe(sent, got))
         return

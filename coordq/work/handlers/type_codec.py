@@ -12,7 +12,7 @@ import json
 import math
 import reprlib
 import typing
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from inspect import Parameter
@@ -102,7 +102,7 @@ def _check_value(item: object, *, exact: bool) -> Collection[object] | None:
         raise NotJSONSerializable(
             "bytes are not JSON: annotate the parameter as bytes, or send text"
         )
-    if hasattr(type(item), "__next__"):
+    if isinstance(item, Iterator):
         raise NotJSONSerializable(
             f"a {type(item).__name__} can be read only once: make a list of it"
         )
@@ -274,6 +274,8 @@ def compile_arguments(
     extra_schema = None if extra is Parameter.empty else simple_schema(extra)
     if None not in schemas.values() and (extra is Parameter.empty or extra_schema is not None):
         return _plain_arguments(schemas, required, extra_schema, ignores_extra=ignores_extra)
+    from pydantic_core import from_json
+
     shape, adapter = _typed_arguments(
         task, parameters, required, extra, ignores_extra=ignores_extra
     )
@@ -286,7 +288,7 @@ def compile_arguments(
     round_trip = RoundTrip(write, read, convert)
 
     def to_jsonable(values: dict[str, Any]) -> dict[str, Any]:
-        return dict(json.loads(round_trip.dump(values)))
+        return dict(from_json(round_trip.dump(values)))
 
     return ArgumentCodec(read, convert, to_jsonable, adapter.core_schema, simple=False)
 
@@ -433,7 +435,7 @@ def _typed_result(adapter: Any) -> ResultCodec:
     round_trip = RoundTrip(write, read, convert, computed_fields=True)
 
     def dump(value: Any) -> bytes:
-        if hasattr(type(value), "__next__"):
+        if isinstance(value, Iterator):
             value = list(value)
         check_json(value, exact=False)
         try:
