@@ -33,11 +33,11 @@ from coordq.runtime.executor.builtin_tasks import builtin
 from coordq.runtime.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.runtime.executor.context_clients import ContextClients
 from coordq.runtime.executor.executor import Executor
-from coordq.runtime.executor.rerouter import Rerouter, code_version
 from coordq.runtime.executor.input_loader import InputLoader
 from coordq.runtime.executor.isolated_process import Isolation
 from coordq.runtime.executor.loader import load
 from coordq.runtime.executor.progress_reporter import ProgressReporter
+from coordq.runtime.executor.rerouter import Rerouter, code_version
 from coordq.runtime.executor.slots import Slots
 from coordq.runtime.executor.task_consumer import TaskConsumer, TaskConsumerContext
 from coordq.runtime.executor.task_runner import TaskRunner

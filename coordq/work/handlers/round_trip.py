@@ -166,7 +166,11 @@ def _compare(sent: Any, got: Any, at: Location, *, objects_only: bool = False) -
     got_parts, kind = _parts(got), _kind(sent.__class__)
     is_object = kind is not list and kind is not dict
     objects_only = objects_only and not (is_object and isinstance(sent, type(got)))
-    if got_parts is None or kind is not _kind(got.__class__) or sent_parts.keys() != got_parts.keys():
+    if (
+        got_parts is None
+        or kind is not _kind(got.__class__)
+        or sent_parts.keys() != got_parts.keys()
+    ):
         if not objects_only:
             raise ValueChanged(at, _describe(sent, got))
         return
@@ -187,7 +191,8 @@ def _compare_single(sent: Any, got: Any, at: Location, *, converted: bool) -> No
 def _compare_private(sent: Any, got: Any, at: Location) -> None:
     """Compare the private attributes of models, except those without `==`, such as locks."""
     for name, part in (getattr(sent, "__pydantic_private__", None) or {}).items():
-        if type(part).__eq__ is not object.__eq__ and part != getattr(got, name, None):
+        kind: Any = type(part)
+        if kind.__eq__ is not object.__eq__ and part != getattr(got, name, None):
             raise ValueChanged((*at, name), "a private attribute is not sent: make it a field")
 
 

@@ -122,9 +122,9 @@ def wrap(inner: Sample, kind: Any) -> Sample:
     outer, made = {
         "dataclass": (data, data(value)),
         "TypedDict": (typed_dict("Row", {"x": hint}), {"x": value}),
-        "list": (list[hint], [value, value]),
-        "tuple": (tuple[int, hint], (1, value)),
-        "dict": (dict[int, hint], {1: value}),
+        "list": (list[hint], [value, value]),  # type: ignore[valid-type]
+        "tuple": (tuple[int, hint], (1, value)),  # type: ignore[valid-type]
+        "dict": (dict[int, hint], {1: value}),  # type: ignore[valid-type]
         "optional": (hint | None, value),
     }[kind]
     return Sample(outer, made, must_arrive)
