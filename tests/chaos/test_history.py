@@ -193,6 +193,16 @@ def test_a_traceback_in_a_log_is_part_of_the_history(tmp_path: Path) -> None:
     assert read_history(tmp_path).tracebacks == [("worker-1", "ValueError: bad")]
 
 
+def test_a_logged_traceback_counts_unless_a_handler_raised_it(tmp_path: Path) -> None:
+    """The workload's handlers fail on purpose."""
+    trace = "  | Traceback (most recent call last):\n  |   File x\n  | ValueError:"
+    (tmp_path / "worker-1.log").write_text(
+        f"task a (b) failed on attempt 1 of 3\n{trace} planned\nthe executor failed\n{trace} bad\n"
+    )
+
+    assert read_history(tmp_path).tracebacks == [("worker-1", "ValueError: bad")]
+
+
 def test_a_gap_is_part_of_the_history(tmp_path: Path) -> None:
     """Nothing can be concluded from events that were not read."""
     Journal(tmp_path / "tail-0.journal").write("gap", "5-0", "9-0")

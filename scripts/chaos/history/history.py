@@ -12,6 +12,7 @@ from typing import Final
 from chaos.history.bus_history import BusFinalState, BusHistory
 from chaos.history.journal import all_lines, lines
 from coordq.ids import shard_of
+from coordq.terminal import CONTINUATION
 from coordq.work.events import Event
 
 FLOW_TASK: Final = "member"
@@ -148,11 +149,14 @@ def read_history(folder: Path) -> History:
 
 
 def _tracebacks(log: Path) -> Iterator[str]:
-    """Yields the last line of each traceback in a log."""
-    inside = False
-    for line in log.read_text(errors="replace").splitlines():
+    """Yields the last line of each traceback in a log, except those of failed attempts."""
+    inside = of_handler = False
+    for marked in log.read_text(errors="replace").splitlines():
+        line = marked.removeprefix(CONTINUATION)
+        if line == marked:
+            of_handler = " failed on attempt " in line
         if line.startswith("Traceback "):
-            inside = True
+            inside = not of_handler
         elif inside and not line.startswith(" "):
             yield line
             inside = False
