@@ -169,7 +169,7 @@ def _parse(text: str) -> _Target:
 def _parse_place(text: str, place: str, attribute: str) -> _Target:
     path = Path(place)
     dotted = bool(place) and all(part.isidentifier() for part in place.split("."))
-    if dotted and (path / "__init__.py").is_file():
+    if dotted and (path / "__init__.py").is_file() and path.resolve() not in _builtin_places():
         return _Target(text, None, place, attribute)  # a real package: its imports say `place.x`
     if place and path.exists():
         return _Target(text, _loadable(text, path, attribute), "", attribute)
