@@ -12,11 +12,17 @@ as a flow over Python's standard library, and kills a process of the worker.
 A file that cannot be decoded or parsed is rejected: a retry would not help. It becomes a dead
 letter with the reason, and the other tasks continue. `audit_text` can count its lines as a
 fallback.
+
+A producer can measure every file that the worker can read, and so learns its number of lines and
+the names of its functions and imports. No file is run.
 """
 
 from __future__ import annotations
 
 import ast
+import codecs
+import io
+import os
 import re
 import stat
 import threading
@@ -47,6 +53,9 @@ agent = Agent("audit", role="auditor", capabilities={"python"})
 FILE_MAX: Final = 8 * 1024 * 1024
 """The largest accepted file, in bytes. The parser needs about a hundred times as much memory."""
 
+TEXT_MAX: Final = 32 * 1024 * 1024
+"""The largest file whose lines `audit_text` counts, in bytes."""
+
 _SOURCE: Final = "<audited>"
 
 # Warnings about invalid escapes in audited files do not concern this worker.
@@ -74,11 +83,8 @@ def audit_functions(path: str) -> list[ComplexFunction]:
 
 @agent.task(timeout=60, max_attempts=3, result_ttl=3600)
 def audit_text(path: str) -> FileMetrics:
-    """Count the lines of any file, for files that `audit_file` rejects."""
-    try:
-        lines = Path(path).read_bytes().splitlines()
-    except OSError as error:
-        raise Reject(f"{path} cannot be read: {error.strerror}") from error
+    """Count the lines of a regular file of up to 32 MiB, for files that `audit_file` rejects."""
+    lines = _read_bytes(Path(path), TEXT_MAX).splitlines()
     not_blank = sum(bool(line.strip()) for line in lines)
     return FileMetrics(path, len(lines), not_blank, 0, 0, 0, None, [], 0, 0, parsed=False)
 
@@ -106,19 +112,32 @@ def audit_report(summaries: list[Summary]) -> Summary:
 # -- metrics ---------------------------------------------------------------------------------------
 
 
-def _read(path: Path) -> str:
-    """The text of a file, decoded as Python does it. Raises Reject."""
+def _read_bytes(path: Path, limit: int) -> bytes:
+    """The content of a regular file of at most `limit` bytes. Raises Reject."""
     try:
-        found = path.stat()
-        if not stat.S_ISREG(found.st_mode):
+        if not stat.S_ISREG(path.stat().st_mode):
             raise Reject(f"{path} is not a regular file")
-        if found.st_size > FILE_MAX:
-            raise Reject(f"{path} has {found.st_size} bytes, more than the {FILE_MAX} allowed")
-        with tokenize.open(path) as file:
-            return file.read()
+        # Some regular files in /proc have the size 0, and block or never end.
+        with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+            data = file.read(limit + 1) or b""
     except (FileNotFoundError, NotADirectoryError, PermissionError) as error:
         raise Reject(f"{path} cannot be read: {error.strerror}") from error
-    except (SyntaxError, UnicodeDecodeError) as error:
+    except ValueError as error:
+        raise Reject(f"{str(path)!r} is not a path: {error}") from error
+    if len(data) > limit:
+        raise Reject(f"{path} has too many bytes, more than the {limit} allowed")
+    return data
+
+
+def _read(path: Path) -> str:
+    """The text of a file, decoded as Python does it. Raises Reject."""
+    data = _read_bytes(path, FILE_MAX)
+    try:
+        encoding, _ = tokenize.detect_encoding(io.BytesIO(data).readline)
+        if codecs.lookup(encoding).name in {"punycode", "idna"}:  # they take quadratic time
+            raise Reject(f"{path} does not decode: {encoding} is not an encoding for files")
+        return io.TextIOWrapper(io.BytesIO(data), encoding).read()
+    except (SyntaxError, UnicodeError, LookupError) as error:
         raise Reject(f"{path} does not decode: {error}") from error
 
 

@@ -17,24 +17,36 @@ Retry-After, or says that its rate limit is used up (`RateLimit-Remaining: 0` an
 with or without `X-`), all its tasks are postponed until then, without using up an attempt. Each
 child process sends at most COORDQ_HTTP_PER_HOST requests (default: 4) to one host at a time.
 
-The worker fetches any address, including those in your own network. If you do not trust the
-producers, list the allowed hosts in COORDQ_HTTP_HOSTS, such as `example.org,.example.net`; a
-leading dot includes subdomains. Redirects are checked, too.
+The worker connects only to public addresses: not to this machine, its network, or the metadata
+service of a cloud. It resolves a name once, checks the addresses, and connects to those.
+COORDQ_HTTP_PRIVATE lists exceptions, such as `10.1.0.0/16,wiki.internal`; `*` turns the check off.
+Only then are HTTP_PROXY and HTTPS_PROXY used, because a proxy resolves names by itself.
+
+To allow only some hosts, list them in COORDQ_HTTP_HOSTS, such as `example.org,.example.net`; a
+leading dot includes subdomains. An IP address in this list may be private.
+
+Redirects are checked in the same way. The headers of a task, and the cookies that it receives, are
+dropped at the first redirect to another scheme, host or port. Tasks share no cookies.
 """
 
 from __future__ import annotations
 
 import asyncio
+import codecs
 import logging
 import math
 import os
 import random
+import re
+import socket
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from pydantic import Field
@@ -89,6 +101,93 @@ class FetchResult:
     elapsed_ms: int
 
 
+# -- private addresses -----------------------------------------------------------------------------
+
+_IPV6_GLOBAL: Final = ip_network("2000::/3")
+_IPV4_IN_IPV6: Final = (ip_network("::ffff:0:0/96"), ip_network("64:ff9b::/96"))  # mapped, NAT64
+_NOT_PUBLIC: Final = (  # although `is_global` is true in some versions of Python
+    ip_network("168.63.129.16/32"),  # the platform services of Azure
+    ip_network("192.0.0.0/24"),  # protocol assignments
+    ip_network("224.0.0.0/4"),  # multicast
+    ip_network("2002::/16"),  # 6to4
+)
+
+
+def _destination(text: str) -> IPv4Address | IPv6Address:
+    """An IP address, or the IPv4 address that it stands for."""
+    address = ip_address(text)
+    if any(address in network for network in _IPV4_IN_IPV6):
+        return IPv4Address(address.packed[-4:])
+    return address
+
+
+def is_public(text: str) -> bool:
+    """Whether an IP address belongs to the public internet."""
+    address = _destination(text)
+    if address.version == 6 and address not in _IPV6_GLOBAL:
+        return False
+    return address.is_global and not any(address in network for network in _NOT_PUBLIC)
+
+
+def _in_network(entry: str, address: str) -> bool:
+    try:
+        return _destination(address) in ip_network(entry, strict=False)
+    except ValueError:  # the entry is a name
+        return False
+
+
+@dataclass(frozen=True, slots=True)
+class _CheckedBackend:
+    """A network backend for httpcore that connects only to addresses that it has checked."""
+
+    backend: Any
+    private: tuple[str, ...]
+    allowed: tuple[str, ...]
+
+    async def connect_tcp(self, host: str, port: int, timeout: float, **options: Any) -> Any:
+        """Connect to the first address of a host that answers. Raises Reject if one is private."""
+        from httpx import ConnectError
+
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(timeout):
+                found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except OSError as error:
+            raise ConnectError(f"{host} cannot be resolved: {error!r}") from error
+        addresses = list(dict.fromkeys(str(one[4][0]) for one in found))
+        if not all(self._permits(host, address) for address in addresses):
+            raise Reject(
+                f"{host} has a private address: to allow it, add it to COORDQ_HTTP_PRIVATE"
+            )
+        *others, last = addresses
+        for address in others:
+            with suppress(Exception):  # the error of the last address is reported
+                return await self.backend.connect_tcp(
+                    address, port, timeout / len(addresses), **options
+                )
+        return await self.backend.connect_tcp(last, port, timeout, **options)
+
+    def _permits(self, host: str, address: str) -> bool:
+        return (
+            is_public(address)
+            or (host == address and host in self.allowed)
+            or any(_matches(entry, host) or _in_network(entry, address) for entry in self.private)
+        )
+
+
+def _checked_transport(
+    private: tuple[str, ...], allowed: tuple[str, ...]
+) -> httpx.AsyncHTTPTransport:
+    from httpx import AsyncHTTPTransport
+
+    transport = AsyncHTTPTransport()
+    # httpx has no argument for the backend. If these attributes go, reading them raises an error,
+    # so nothing is ever fetched without the check.
+    pool: Any = transport._pool  # noqa: SLF001 - see above
+    pool._network_backend = _CheckedBackend(pool._network_backend, private, allowed)  # noqa: SLF001 - see above
+    return transport
+
+
 # -- rate limits -----------------------------------------------------------------------------------
 
 
@@ -128,14 +227,19 @@ class HTTPClient:
 
     def check(self, url: httpx.URL) -> None:
         """Raise Reject for an address that is not HTTP, or whose host is not allowed."""
-        if url.scheme not in {"http", "https"} or not url.host:
-            raise Reject(f"{str(url)[:200]!r} is not an http:// or https:// address")
+        if url.scheme not in {"http", "https"} or not url.host or not 0 <= (url.port or 0) < 65536:
+            raise Reject(f"{_without_login(url)[:200]!r} is not an http:// or https:// address")
         if self.allowed and not any(_matches(entry, url.host) for entry in self.allowed):
             raise Reject(f"{url.host} is not in COORDQ_HTTP_HOSTS")
 
 
 def _matches(entry: str, host: str) -> bool:
     return host == entry.lstrip(".") or (entry.startswith(".") and host.endswith(entry))
+
+
+def _without_login(url: object) -> str:
+    """An address for an error message. In an invalid one, a password may contain any character."""
+    return re.sub(r"(?s)\A(\w+://)?.*@", r"\1***@", str(url))
 
 
 def requested_pause(status: int, headers: Mapping[str, str]) -> float | None:
@@ -160,7 +264,7 @@ def _seconds(text: str) -> float | None:
         pass
     try:
         retry_at = parsedate_to_datetime(text)
-    except ValueError:
+    except (ValueError, OverflowError):
         return None
     retry_at = retry_at if retry_at.tzinfo else retry_at.replace(tzinfo=UTC)
     return _bounded((retry_at - datetime.now(UTC)).total_seconds())
@@ -189,12 +293,19 @@ async def open_client() -> AsyncIterator[HTTPClient | None]:
     except ImportError:  # the other agents in this folder do not need it
         yield None
         return
-    allowed = os.environ.get("COORDQ_HTTP_HOSTS", "").replace(" ", "").lower()
+    allowed, private = _listed("COORDQ_HTTP_HOSTS"), _listed("COORDQ_HTTP_PRIVATE")
     per_host = int(os.environ.get("COORDQ_HTTP_PER_HOST") or 4)
-    headers = {"user-agent": "coordq-http/1"}
+    headers = {"user-agent": "coordq-http/1", "accept-encoding": "gzip, deflate"}
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs a line for each request
-    async with httpx.AsyncClient(headers=headers, follow_redirects=False) as client:
-        yield HTTPClient(client, max(1, per_host), tuple(filter(None, allowed.split(","))))
+    transport = None if "*" in private else _checked_transport(private, allowed)
+    async with httpx.AsyncClient(
+        headers=headers, follow_redirects=False, transport=transport
+    ) as client:
+        yield HTTPClient(client, max(1, per_host), allowed)
+
+
+def _listed(setting: str) -> tuple[str, ...]:
+    return tuple(filter(None, os.environ.get(setting, "").replace(" ", "").lower().split(",")))
 
 
 @agent.task(timeout=120, max_attempts=5, backoff=Backoff(base=2.0, max=300.0))
@@ -213,16 +324,23 @@ async def fetch(
     """
     if client is None:
         raise Reject("this worker has no httpx: install it with pip install 'coordq[http]'")
-    from httpx import HTTPError, InvalidURL
+    from httpx import HTTPError, InvalidURL, LocalProtocolError
 
+    if client.allowed and "host" in map(str.lower, headers or ()):
+        raise Reject("the header Host could name a host outside COORDQ_HTTP_HOSTS: leave it out")
     start = time.monotonic()
     try:
         request = _Request(method, headers or {}, timeout_s, max_bytes)
         response, body = await _follow(client, request, url)
     except (InvalidURL, UnicodeError) as error:
-        raise Reject(f"{url[:200]!r} is not an address: {error}") from error
+        reason = "" if "@" in url else f": {error}"  # it may quote a part of the password
+        raise Reject(f"{_without_login(url)[:200]!r} is not an address{reason}") from None
+    except LocalProtocolError:  # its message quotes the header, which may be a secret
+        raise Reject("a header is not valid HTTP: look for line breaks and spaces") from None
     except HTTPError as error:
-        raise FetchFailed(f"{url[:200]}: {type(error).__name__} {error}".strip()) from error
+        raise FetchFailed(
+            f"{_without_login(url)[:200]}: {type(error).__name__} {error}".strip()
+        ) from error
     return _result(response, body, time.monotonic() - start)
 
 
@@ -236,22 +354,28 @@ class _Request:
 
 async def _follow(client: HTTPClient, request: _Request, url: str) -> tuple[httpx.Response, bytes]:
     """Fetch a page and follow redirects. Returns the last response and its body."""
-    from httpx import URL
+    from httpx import URL, Cookies
 
-    target = URL(url)
+    target, cookies = URL(url), Cookies()
     for _ in range(REDIRECTS_MAX + 1):
         client.check(target)
-        response, body = await _send(client, request, target)
+        response, body = await _send(client, request, target, cookies)
         if response.next_request is None:
             return response, body
-        if response.next_request.url.host != target.host:
-            request = replace(request, headers={})  # they may contain secrets for the first host
+        if _origin(response.next_request.url) == _origin(target):
+            cookies.extract_cookies(response)
+        else:  # any header may be a secret for the first origin
+            request, cookies = replace(request, headers={}), Cookies()
         target = response.next_request.url
-    raise Reject(f"{url[:200]} redirects more than {REDIRECTS_MAX} times")
+    raise Reject(f"{_without_login(url)[:200]} redirects more than {REDIRECTS_MAX} times")
+
+
+def _origin(url: httpx.URL) -> tuple[str, str, int | None]:
+    return url.scheme, url.host, url.port
 
 
 async def _send(
-    client: HTTPClient, request: _Request, url: httpx.URL
+    client: HTTPClient, request: _Request, url: httpx.URL, cookies: httpx.Cookies
 ) -> tuple[httpx.Response, bytes]:
     """Send one request within the limits of its host. Raises Snooze during a pause."""
     host = client.host(url.host)
@@ -259,9 +383,11 @@ async def _send(
         if wait := host.wait_s():
             # Random, so that the postponed tasks do not all start at the same time.
             raise Snooze(wait + random.uniform(0.0, 1.0))
-        async with client.client.stream(
-            request.method, url, headers=request.headers, timeout=request.timeout_s
-        ) as response:
+        client.client.cookies.clear()  # httpx collects those of all tasks
+        built = client.client.build_request(
+            request.method, url, headers=request.headers, cookies=cookies, timeout=request.timeout_s
+        )
+        async with aclosing(await client.client.send(built, stream=True)) as response:
             _check_status(host, response)
             return response, await _read_body(response, request.max_bytes)
 
@@ -283,6 +409,12 @@ def _check_status(host: Host, response: httpx.Response) -> None:
 
 async def _read_body(response: httpx.Response, max_bytes: int) -> bytes:
     """The whole body, decompressed. Raises Reject as soon as it is larger than `max_bytes`."""
+    # httpx expands each part at once: by a factor of 1,000 for gzip, by millions for these.
+    encoding = response.headers.get("content-encoding", "").strip().lower()
+    if "," in encoding or encoding in {"br", "zstd"}:
+        raise Reject(
+            f"{response.url.host} sent the encoding {encoding[:50]!r}, not gzip or deflate"
+        )
     parts, size = list[bytes](), 0
     async for part in response.aiter_bytes():
         size += len(part)
@@ -295,7 +427,7 @@ async def _read_body(response: httpx.Response, max_bytes: int) -> bytes:
 def _result(response: httpx.Response, body: bytes, elapsed_s: float) -> FetchResult:
     text = _text(response, body)
     return FetchResult(
-        url=str(response.url),
+        url=str(response.url.copy_with(userinfo=b"")),
         status=response.status_code,
         headers={name: response.headers[name] for name in KEPT_HEADERS if name in response.headers},
         bytes=len(body),
@@ -310,10 +442,13 @@ def _text(response: httpx.Response, body: bytes) -> str | None:
     kind = response.headers.get("content-type", "").partition(";")[0].strip().lower()
     if not (kind.startswith("text/") or kind.endswith(_TEXTUAL)):
         return None
-    try:
-        return body.decode(response.charset_encoding or "utf-8", errors="replace")
-    except LookupError:
-        return body.decode(errors="replace")
+    with suppress(LookupError, ValueError):
+        codec = codecs.lookup(response.charset_encoding or "utf-8").name
+        if codec not in _UNSAFE_CODECS:
+            return body.decode(codec, errors="replace")
+    return body.decode(errors="replace")
 
 
+_UNSAFE_CODECS: Final = ("punycode", "idna", "unicode-escape", "raw-unicode-escape", "utf-7")
+"""They take quadratic time, or make text that cannot be stored."""
 _TEXTUAL: Final = ("json", "xml", "javascript", "yaml", "x-www-form-urlencoded")

@@ -1,12 +1,24 @@
 """Runs commands from an allow-list, and writes their output to the log of the task.
 
-    COORDQ_SHELL_ALLOW="git log,uname" coordq worker workers/shell.py
-    coordq enqueue shell command='["git", "log", "-1", "--oneline"]' cwd=/src/app --wait
+    COORDQ_SHELL_ALLOW="git log --oneline -n *,uname -a" coordq worker workers/shell.py
+    coordq enqueue shell command='["git", "log", "--oneline", "-n", "3"]' --wait
 
-The entries of the allow-list are separated by commas. An entry is the start of a command, compared
-word by word: `git log` allows `git log -1`, but not `git push`; `/usr/bin/make` allows only that
-path. By default nothing is allowed. Commands do not run in a shell, so `*`, `|` and `;` have no
-effect. Consider what a program can do by its own arguments: `python` allows everything.
+The entries of the allow-list are separated by commas; by default nothing is allowed. An entry is a
+whole command, compared word by word, because one more argument lets most programs write any file or
+run any other program. After the name of the program, two words have a special meaning:
+
+    *     one argument of letters, digits and `_./+-` that does not start with `-` or `+`: a name,
+          a number or any path, but no option and no NAME=value
+    **    as the last word: any arguments. `git log **` and `make **` allow everything
+
+Commands do not run in a shell, so `*`, `|` and `;` in them have no effect.
+
+A command runs in the folder of the worker. A task may choose another one (`cwd`) only in or below
+those in COORDQ_SHELL_FOLDERS, because a folder's files decide what `make` or `git` runs.
+
+Of the worker's environment a command gets PATH, HOME, USER, LOGNAME, TMPDIR, TZ, LANG, LC_ALL,
+LC_CTYPE, and the variables named in COORDQ_SHELL_ENV. This is no sandbox: the command runs as the
+worker's user, so `cat *` reads all that the worker can, including its environment in /proc.
 
 For another list, or several tasks with different lists, write a file next to this one:
 
@@ -23,7 +35,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shlex
+import shutil
 import signal
 import time
 from collections import deque
@@ -50,6 +64,11 @@ LOGGED_MAX: Final = 2_000
 TAIL_LINES: Final = 40
 """How many of the last lines are part of the result."""
 
+INHERITED: Final = ("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "TZ", "LANG", "LC_ALL", "LC_CTYPE")
+"""The environment variables that every command gets. Any other one may contain a password."""
+
+_PLAIN_ARGUMENT: Final = re.compile(r"[\w./][\w./+-]*")
+
 
 class CommandFailed(Exception):
     """The exit code of the command is not 0. The message contains the end of its output."""
@@ -68,10 +87,10 @@ class CommandResult:
 
 
 class AllowList:
-    """A list of allowed commands, such as "uname" or "git log"."""
+    """A list of allowed commands, such as "uname -a" or "git log -n *"."""
 
     def __init__(self, entries: Iterable[str]) -> None:
-        self.prefixes = tuple(words for entry in entries if (words := tuple(shlex.split(entry))))
+        self.entries = tuple(words for entry in entries if (words := tuple(shlex.split(entry))))
 
     def check(self, command: Sequence[str]) -> None:
         """Raise Reject for a command that is invalid or not on the list."""
@@ -79,43 +98,83 @@ class AllowList:
             raise Reject("the command is empty: give a list such as ['uname', '-a']")
         if any("\0" in word for word in command):
             raise Reject("the command contains a NUL byte")
-        if not any(tuple(command[: len(prefix)]) == prefix for prefix in self.prefixes):
-            raise Reject(f"{command[0]!r} is not allowed here: {self}")
+        if not any(_matches(entry, command) for entry in self.entries):
+            known = any(entry[0] == command[0] for entry in self.entries)
+            where = "with these arguments" if known else "here"
+            raise Reject(f"{command[0][:200]!r} is not allowed {where}: {self}")
 
     def __str__(self) -> str:
-        listed = ", ".join(map(shlex.join, self.prefixes))
+        listed = ", ".join(map(shlex.join, self.entries))
         return f"allowed are {listed}" if listed else "COORDQ_SHELL_ALLOW is empty"
 
 
-def shell_agent(allow: Iterable[str] | None = None, *, name: str = "shell") -> Agent:
+def _matches(entry: Sequence[str], command: Sequence[str]) -> bool:
+    if entry[0] != command[0]:
+        return False
+    patterns, arguments = entry[1:], command[1:]
+    if patterns and patterns[-1] == "**":
+        patterns, arguments = patterns[:-1], arguments[: len(patterns) - 1]
+    return len(patterns) == len(arguments) and all(
+        _PLAIN_ARGUMENT.fullmatch(argument) if pattern == "*" else argument == pattern
+        for pattern, argument in zip(patterns, arguments, strict=True)
+    )
+
+
+def _allowed_folder(cwd: str, folders: Sequence[Path]) -> str:
+    """The real path of `cwd`. Raises Reject unless it is in or below one of `folders`."""
+    with suppress(ValueError):  # not a path
+        real = Path(os.path.realpath(cwd))
+        if any(map(real.is_relative_to, folders)):
+            return str(real)
+    raise Reject(f"the folder {cwd[:200]!r} is not allowed here: add it to COORDQ_SHELL_FOLDERS")
+
+
+def _listed(given: Iterable[str] | None, setting: str) -> list[str]:
+    entries = os.environ.get(setting, "").split(",") if given is None else given
+    if isinstance(entries, str):  # its characters would be the entries, "/" among them
+        raise TypeError(f"give a list, such as [{entries!r}]")
+    return list(filter(None, map(str.strip, entries)))
+
+
+def shell_agent(
+    allow: Iterable[str] | None = None,
+    *,
+    name: str = "shell",
+    folders: Iterable[str] | None = None,
+    pass_env: Iterable[str] | None = None,
+) -> Agent:
     """Create an agent with one task that runs the commands in `allow`.
 
-    name: of the agent and the task. Without `allow`, the list is COORDQ_SHELL_ALLOW, as it is when
-    the worker starts.
+    name: of the agent and the task. folders: in and below which a task may choose its `cwd`.
+    pass_env: names of further environment variables for commands. The defaults of the three lists
+    are COORDQ_SHELL_ALLOW, COORDQ_SHELL_FOLDERS and COORDQ_SHELL_ENV when the worker starts.
     """
-    if allow is None:
-        allow = os.environ.get("COORDQ_SHELL_ALLOW", "").split(",")
-    allow_list = AllowList(allow)
+    allow_list = AllowList(_listed(allow, "COORDQ_SHELL_ALLOW"))
+    roots = [Path(one).resolve() for one in _listed(folders, "COORDQ_SHELL_FOLDERS")]
+    variables = _listed(pass_env, "COORDQ_SHELL_ENV")
     agent = Agent(name, role="shell", capabilities={"shell"})
 
     @agent.task(name=name, timeout=600, max_attempts=1)
     async def shell(ctx: Context, command: list[str], cwd: str | None = None) -> CommandResult:
         """Run a command, given as a list, in the folder `cwd`, and log its output.
 
-        Raises CommandFailed if its exit code is not 0, and Reject if the command is not allowed, or
-        if the program or the folder does not exist.
+        Raises CommandFailed if its exit code is not 0, and Reject if the command or the folder is
+        not allowed or does not exist.
         """
         allow_list.check(command)
-        return await run(ctx, command, cwd)
+        folder = None if cwd is None else _allowed_folder(cwd, roots)
+        return await run(ctx, command, folder, pass_env=variables)
 
     return agent
 
 
-async def run(ctx: Context, command: Sequence[str], cwd: str | None = None) -> CommandResult:
+async def run(
+    ctx: Context, command: Sequence[str], cwd: str | None = None, *, pass_env: Iterable[str] = ()
+) -> CommandResult:
     """Run a command and wait for its end. Raises CommandFailed if its exit code is not 0."""
     output = _Output(ctx)
     start = time.monotonic()
-    transport = await _start(command, cwd, output)
+    transport = await _start(command, cwd, output, pass_env)
     try:
         await output.exited.wait()
         with suppress(TimeoutError):
@@ -134,7 +193,7 @@ async def run(ctx: Context, command: Sequence[str], cwd: str | None = None) -> C
 
 
 async def _start(
-    command: Sequence[str], cwd: str | None, output: _Output
+    command: Sequence[str], cwd: str | None, output: _Output, pass_env: Iterable[str]
 ) -> asyncio.SubprocessTransport:
     """Start a command in its own process group."""
     if cwd is not None and not Path(cwd).is_dir():  # noqa: ASYNC240  a stat is not worth a thread
@@ -142,9 +201,10 @@ async def _start(
     try:
         transport, _ = await asyncio.get_running_loop().subprocess_exec(
             lambda: output,
-            *command,
+            _program(command[0]),
+            *command[1:],
             cwd=cwd,
-            env=_environment(),
+            env=_environment(pass_env),
             stdin=asyncio.subprocess.DEVNULL,
             start_new_session=True,
         )
@@ -153,9 +213,16 @@ async def _start(
     return transport
 
 
-def _environment() -> dict[str, str]:
-    """The environment of the worker without coordq's settings, which may contain a password."""
-    return {name: value for name, value in os.environ.items() if not name.startswith("COORDQ_")}
+def _program(name: str) -> str:
+    """The absolute path of a program, so that `cwd` does not decide what `./build` is."""
+    found = shutil.which(name)
+    if found is None:
+        raise Reject(f"{name!r} cannot be started: there is no such executable file")
+    return str(Path(found).absolute())
+
+
+def _environment(pass_env: Iterable[str] = ()) -> dict[str, str]:
+    return {name: os.environ[name] for name in (*INHERITED, *pass_env) if name in os.environ}
 
 
 async def _end_group(leader: int) -> None:

@@ -2,6 +2,7 @@
 
 import ast
 import json
+import os
 import textwrap
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -302,3 +303,24 @@ def test_summary_of_complex_functions() -> None:
         len(together.top_functions),
         together.top_functions[0].name,
     ) == (30, 20, "f29")
+
+
+@pytest.mark.parametrize("task", ["audit_file", "audit_functions", "audit_text"])
+def test_files_without_an_end_are_rejected(task: str, tmp_path: Path) -> None:
+    """They would hold a thread for ever, or fill the memory."""
+    os.mkfifo(tmp_path / "pipe")
+    with (tmp_path / "large").open("wb") as file:
+        file.truncate(audit.TEXT_MAX + 1)
+
+    for path in (tmp_path / "pipe", tmp_path / "large", "/dev/zero", "a\0b"):
+        with pytest.raises(Reject):
+            getattr(audit, task)(str(path))
+
+
+@pytest.mark.parametrize("codec", ["punycode", "idna", "zlib", "undefined"])
+def test_a_file_cannot_choose_any_codec(codec: str, tmp_path: Path) -> None:
+    """Python has codecs that are slow, or are not for text."""
+    (tmp_path / "a.py").write_text(f"# coding: {codec}\n#-a")
+
+    with pytest.raises(Reject, match="does not decode"):
+        audit.audit_file(str(tmp_path / "a.py"))

@@ -1,8 +1,11 @@
 """Tests of workers/http.py with a web server on this machine."""
 
 import asyncio
+import gzip
+import socket
 import sys
 import threading
+import traceback
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
@@ -28,6 +31,7 @@ class Site(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Page)
         self.pages: dict[str, Answer] = {}
         self.asked: list[tuple[str, str]] = []
+        self.headers: list[dict[str, str]] = []
         self.under_way = 0
         self.most_under_way = 0
         self.gate = threading.Event()
@@ -46,6 +50,7 @@ class Page(BaseHTTPRequestHandler):
         site = self.server
         with site.lock:
             site.asked.append((self.command, self.path))
+            site.headers.append({name.lower(): text for name, text in self.headers.items()})
             site.under_way += 1
             site.most_under_way = max(site.most_under_way, site.under_way)
         site.gate.wait(60)
@@ -69,8 +74,19 @@ class Page(BaseHTTPRequestHandler):
 
 
 @pytest.fixture
-def site() -> Iterator[Site]:
-    """A web server without pages."""
+def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    """A web server without pages, which the worker may reach."""
+    monkeypatch.setenv("COORDQ_HTTP_PRIVATE", "127.0.0.1")
+    yield from serve()
+
+
+@pytest.fixture
+def other_site() -> Iterator[Site]:
+    """A web server on another port."""
+    yield from serve()
+
+
+def serve() -> Iterator[Site]:
     pytest.importorskip("httpx", reason="needs coordq[http]")
     with Site() as site:
         thread = threading.Thread(target=site.serve_forever, args=(0.01,))
@@ -373,3 +389,113 @@ def test_number_of_remembered_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
         client.host(name)
 
     assert list(client.hosts) == ["a", "c"]
+
+
+@pytest.mark.parametrize(
+    "host", ["127.0.0.1", "localhost", "2130706433", "0x7f.1", "0.0.0.0", "[::ffff:127.0.0.1]"]
+)
+def test_private_addresses_are_rejected_by_default(
+    site: Site, monkeypatch: pytest.MonkeyPatch, host: str
+) -> None:
+    """However they are written, and also if there is a proxy."""
+    monkeypatch.delenv("COORDQ_HTTP_PRIVATE")
+    monkeypatch.setenv("http_proxy", site.url(""))
+
+    with pytest.raises(Reject, match="COORDQ_HTTP_PRIVATE"):
+        fetch(site.url("/").replace("127.0.0.1", host))
+    assert not site.asked
+
+
+def test_which_addresses_are_public() -> None:
+    """IPv6 has several ways to name an IPv4 address."""
+    private = """10.0.0.1 169.254.169.254 100.100.100.200 192.0.0.192 224.0.0.1 :: ::1 fd00:ec2::254
+        fe80::1%1 fec0::1 ff0e::1 ::10.0.0.1 ::ffff:100.64.0.1 64:ff9b::a00:1 2002:a00:1::
+        2001::1"""
+
+    assert not list(filter(http.is_public, private.split()))
+    assert all(map(http.is_public, ["8.8.8.8", "2606:4700::1", "64:ff9b::808:808"]))
+
+
+@pytest.mark.parametrize("private", ["*", "localhost", "127.0.0.0/8, ::1"])
+def test_private_addresses_can_be_allowed(
+    site: Site, monkeypatch: pytest.MonkeyPatch, private: str
+) -> None:
+    """All of them, by name, or by network."""
+    monkeypatch.setenv("COORDQ_HTTP_PRIVATE", private)
+    site.pages["/"] = (200, {}, b"")
+
+    assert fetch(site.url("/").replace("127.0.0.1", "localhost")).status == 200
+
+
+def test_redirects_to_private_addresses_are_rejected(site: Site) -> None:
+    """A page cannot send the worker where a producer cannot."""
+    site.pages["/"] = (302, {"location": "http://127.0.0.2/"}, b"")
+
+    with pytest.raises(Reject, match=r"127\.0\.0\.2 has a private address"):
+        fetch(site.url("/"))
+
+
+def test_dns_rebinding_has_no_effect(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each connection goes to the address that was checked for it."""
+    answers, resolve = iter(["127.0.0.1", "127.0.0.2"]), socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *rest: resolve(next(answers), *rest))
+    site.pages["/"] = (302, {"location": "/again", "connection": "close"}, b"")
+
+    with pytest.raises(Reject, match="private address"):
+        fetch(site.url("/").replace("127.0.0.1", "changing.test"))
+    assert [one["host"] for one in site.headers] == [f"changing.test:{site.server_port}"]
+
+
+def test_credentials_stay_with_their_origin(site: Site, other_site: Site) -> None:
+    """Another port gets none, and cannot use them by a redirect back."""
+    site.pages["/"] = (302, {"location": "/same", "set-cookie": "session=1"}, b"")
+    site.pages["/same"] = (302, {"location": other_site.url("/")}, b"")
+    other_site.pages["/"] = (302, {"location": site.url("/back")}, b"")
+    site.pages["/back"] = (200, {}, b"")
+    secrets = {"authorization", "cookie", "x-api-key"}
+
+    fetch(site.url("/").replace("//", "//me:secret@"), headers={"X-API-Key": "secret"})
+
+    assert secrets <= set(site.headers[1])
+    assert not secrets & {*other_site.headers[0], *site.headers[2]}
+
+
+def test_tasks_share_no_cookies(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One producer would get the session of another."""
+    monkeypatch.setenv("COORDQ_HTTP_PER_HOST", "1")
+    site.pages["/"] = (200, {"set-cookie": "session=1"}, b"")
+
+    asyncio.run(fetch_all(site.url("/"), site.url("/")))
+
+    assert [one.get("cookie") for one in site.headers] == [None, None]
+
+
+def test_errors_and_results_have_no_passwords(site: Site) -> None:
+    """They get into logs."""
+    site.pages = {"/": (200, {}, b""), "/lost": (0, {}, b"")}
+    url = site.url("/").replace("//", "//me:secret@")
+
+    page, *errors = asyncio.run(fetch_all(url, url + "lost", "x" + url, url.replace("@", "/@")))
+    errors += asyncio.run(fetch_all(url, headers={"x-key": "secret\n"}))
+
+    assert page.url == site.url("/")
+    assert not any("secret" in "".join(traceback.format_exception(one)) for one in errors)
+
+
+def test_the_host_header_cannot_leave_the_list(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One server often has many hosts."""
+    monkeypatch.setenv("COORDQ_HTTP_HOSTS", "127.0.0.1")
+
+    with pytest.raises(Reject, match="header Host"):
+        fetch(site.url("/"), headers={"HOST": "admin.test"})
+
+
+def test_a_server_cannot_choose_a_costly_encoding(site: Site) -> None:
+    """A few kilobytes would become gigabytes before `max_bytes` is checked, or take minutes."""
+    site.pages["/1"] = (200, {"content-encoding": "gzip"}, gzip.compress(b"a"))
+    site.pages["/2"] = (200, {"content-encoding": "gzip, gzip"}, gzip.compress(gzip.compress(b"a")))
+    site.pages["/3"] = (200, {"content-type": "text/plain; charset=punycode"}, b"abc")
+
+    once, twice, text = asyncio.run(fetch_all(*map(site.url, site.pages)))
+
+    assert (once.bytes, type(twice), text.text) == (1, Reject, "abc")

@@ -34,7 +34,7 @@ def client(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
             worker = subprocess.Popen(
                 command,
                 cwd=ROOT,
-                env=os.environ | {"COORDQ_SHELL_ALLOW": f"echo,sh -c,{sys.executable} -u"},
+                env=os.environ | {"COORDQ_SHELL_ALLOW": f"echo **,sh -c **,{sys.executable} -u **"},
                 stdout=log,
                 stderr=log,
             )

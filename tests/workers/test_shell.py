@@ -83,9 +83,22 @@ def test_folder_of_a_command(ctx: Context, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("entries", "command", "fine"),
     [
-        (["uname"], ["uname", "-a"], True),
+        (["uname -a"], ["uname", "-a"], True),
+        (["uname"], ["uname", "-a"], False),
+        (["make test"], ["make", "test", "deploy"], False),
+        (["make *"], ["make", "docs/index.html"], True),
+        (["make *"], ["make"], False),
+        (["make *"], ["make", "a", "b"], False),
+        *(
+            (["make *"], ["make", word], False)
+            for word in ("-fx", "CC=x", "@x", "+x", "h:x", "a b", "a\n", "")
+        ),
+        (["git log **"], ["git", "log"], True),
+        (["git log **"], ["git", "push"], False),
+        (["git log **"], ["git"], False),
+        (["*", "**"], ["sh"], False),
         (["uname"], ["uname2"], False),
-        (["git log"], ["git", "log", "-1"], True),
+        (["git log **"], ["git", "log", "-1"], True),
         (["git log"], ["git", "push"], False),
         (["git log"], ["git"], False),
         (["git log"], ["git log"], False),
@@ -96,7 +109,7 @@ def test_folder_of_a_command(ctx: Context, tmp_path: Path) -> None:
         ([], ["sh"], False),
         (["uname"], [], False),
         (["uname"], [""], False),
-        (["uname"], ["uname", "a\0b"], False),
+        (["uname **"], ["uname", "a\0b"], False),
     ],
 )
 def test_allow_list(entries: list[str], command: list[str], *, fine: bool) -> None:
@@ -121,7 +134,7 @@ def test_nothing_is_allowed_by_default(ctx: Context, monkeypatch: pytest.MonkeyP
 
 def test_allow_list_from_the_environment(ctx: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """Entries are separated by commas."""
-    monkeypatch.setenv("COORDQ_SHELL_ALLOW", f"uname, {sys.executable} -u")
+    monkeypatch.setenv("COORDQ_SHELL_ALLOW", f"uname, {sys.executable} -u **")
     task = next(iter(shell.shell_agent(name="listed").handlers.values())).fn
 
     assert asyncio.run(task(ctx, python("print('ran')"))).tail == "ran"
@@ -230,3 +243,36 @@ def test_several_allow_lists() -> None:
 
     assert set(build.handlers) == {"build"}
     assert set(shell.agent.handlers) == {"shell"}
+
+
+def test_commands_get_only_listed_variables(ctx: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The name of a variable does not tell whether it has a password."""
+    monkeypatch.setenv("DATABASE", "postgres://me:secret@db")
+    monkeypatch.setenv("WANTED", "yes")
+    monkeypatch.setenv("COORDQ_SHELL_ENV", "WANTED, NOT_SET")
+    task = shell.shell_agent(["env"]).handlers["shell"].fn
+
+    names = {line.partition("=")[0] for line in asyncio.run(task(ctx, ["env"])).tail.split("\n")}
+
+    assert names - set(shell.INHERITED) == {"WANTED"}
+
+
+def test_only_listed_folders_can_be_chosen(ctx: Context, tmp_path: Path) -> None:
+    """With a Makefile of the producer, `make test` would run anything."""
+    app = tmp_path.resolve() / "app"
+    (app / "docs").mkdir(parents=True)
+    (app / "link").symlink_to(tmp_path)
+    task = shell.shell_agent(["pwd"], folders=[str(app)]).handlers["shell"].fn
+
+    assert asyncio.run(task(ctx, ["pwd"], f"{app}/docs")).tail == f"{app}/docs"
+    for cwd in (f"{app}/..", f"{app}/link", f"{app}2", "", "\0"):
+        with pytest.raises(Reject, match="COORDQ_SHELL_FOLDERS"):
+            asyncio.run(task(ctx, ["pwd"], cwd))
+
+
+def test_the_folder_does_not_choose_the_program(ctx: Context, tmp_path: Path) -> None:
+    """A relative path on the list means one file."""
+    (tmp_path / "tool").symlink_to(sys.executable)
+
+    with pytest.raises(Reject, match="cannot be started"):
+        run(ctx, ["./tool"], cwd=str(tmp_path))
