@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any, Final
 
 from coordq.durations import parse_duration
@@ -13,17 +12,6 @@ from coordq.suggestions import did_you_mean
 
 VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 _VARIABLE: Final = re.compile(r"\$(?:\$|\{([^}]*)\}?)")
-
-
-def read_text(path: Path) -> str:
-    """The text of a UTF-8 file. Raises ValueError, which says why it cannot be read."""
-    try:
-        return path.read_bytes().decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise ValueError(f"byte {error.start} is not UTF-8: save the file as UTF-8") from error
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", None) or str(error)
-        raise ValueError(f"it cannot be read: {reason}; give the path of a file") from error
 
 
 def substitute(text: str, variables: Mapping[str, str]) -> str:
@@ -43,9 +31,9 @@ def substitute(text: str, variables: Mapping[str, str]) -> str:
     return _VARIABLE.sub(value_of, text)
 
 
-def variables_in(text: str) -> set[str]:
-    """The names of the variables that `text` uses."""
-    return set(filter(None, _VARIABLE.findall(text)))
+def variables_in(text: str) -> list[str]:
+    """The names of the variables that `text` uses, once for each use."""
+    return list(filter(None, _VARIABLE.findall(text)))
 
 
 def unknown_key(key: str, known: Iterable[str]) -> str:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable
+from typing import Final
+
+_WORD_MAX: Final = 200
+"""Characters that are compared; the time for that grows faster than their square."""
 
 
 def closest(word: object, known: Iterable[str], *, cutoff: float = 0.6) -> str | None:
@@ -11,7 +15,7 @@ def closest(word: object, known: Iterable[str], *, cutoff: float = 0.6) -> str |
 
     cutoff: how alike they must be, from 0 to 1.
     """
-    found = difflib.get_close_matches(str(word), list(known), n=1, cutoff=cutoff)
+    found = difflib.get_close_matches(str(word)[:_WORD_MAX], list(known), n=1, cutoff=cutoff)
     return found[0] if found else None
 
 

@@ -15,7 +15,6 @@ write.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final, Self, get_args
@@ -23,7 +22,8 @@ from typing import Annotated, Any, Final, Self, get_args
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic_core import ErrorDetails
 
-from coordq.config_file import read_text, unknown_key
+from coordq.config_file import unknown_key
+from coordq.data_file import parse, read_text
 from coordq.errors import InvalidFleetFile, InvalidName
 from coordq.fleet.fleet_file_fields import (
     DAY_S,
@@ -231,9 +231,9 @@ def read_file(path: Path, variables: Mapping[str, str]) -> FleetFile:
 def parse_file(text: str, path: Path, variables: Mapping[str, str]) -> FleetFile:
     """Parse the text of the fleet file at `path`. Raises InvalidFleetFile."""
     try:
-        raw = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise _invalid(path, f"this is not TOML: {error}") from error
+        raw = parse(text, ".toml")
+    except ValueError as error:
+        raise _invalid(path, str(error)) from error
     _check_names(path, raw.get("groups"))
     try:
         return FleetFile.model_validate(raw, context={"variables": dict(variables)})

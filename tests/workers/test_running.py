@@ -34,7 +34,11 @@ def client(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
             worker = subprocess.Popen(
                 command,
                 cwd=ROOT,
-                env=os.environ | {"COORDQ_SHELL_ALLOW": f"echo **,sh -c **,{sys.executable} -u **"},
+                env=os.environ
+                | {
+                    "COORDQ_SHELL_ALLOW": f"echo **,sh -c **,{sys.executable} -u **",
+                    "COORDQ_HTTP_PRIVATE": "127.0.0.1",
+                },
                 stdout=log,
                 stderr=log,
             )

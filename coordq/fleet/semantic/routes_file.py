@@ -14,20 +14,18 @@ The suffix of its name decides between YAML, JSON and TOML.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from coordq.config_file import read_text, unknown_key
+from coordq.config_file import unknown_key
+from coordq.data_file import parse, read_text
 from coordq.errors import CoordqError, InvalidRoutes
 from coordq.fleet.semantic.routes import Route, check_threshold, checked
 from coordq.names import check_name
 from coordq.similarity.embedder import NAMES
 
-SIZE_MAX: Final = 16 * 1024 * 1024
-"""Characters of a file."""
 _KEYS: Final = ("routes", "threshold", "fallback", "embedder")
 
 
@@ -74,30 +72,12 @@ def file_of(data: Mapping[str, Any], path: Path, also: Iterable[str] = ()) -> Ro
 def read_table(path: Path) -> dict[str, Any]:
     """Read a file as plain data. Raises InvalidRoutes."""
     try:
-        text = read_text(path)
+        data = parse(read_text(path), path.suffix)
     except ValueError as error:
         raise refuse(path, "", str(error)) from error
-    if len(text) > SIZE_MAX:
-        raise refuse(path, "", f"it has {len(text):,} characters; {SIZE_MAX:,} are allowed")
-    data = _parse(path, text)
     if not isinstance(data, dict):
         raise refuse(path, "", "write keys with values, such as routes: {billing: [invoices]}")
     return data
-
-
-def _parse(path: Path, text: str) -> Any:
-    import yaml
-
-    if path.suffix == ".toml":
-        try:
-            return tomllib.loads(text)
-        except tomllib.TOMLDecodeError as error:
-            raise refuse(path, "", f"this is not TOML: {error}") from error
-    try:
-        return yaml.safe_load(text)
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
-        words = " ".join(str(error).split())
-        raise refuse(path, "", f"this is neither YAML nor JSON: {words}") from error
 
 
 def refuse(path: Path, place: str, what: str) -> InvalidRoutes:

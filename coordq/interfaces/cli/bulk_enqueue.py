@@ -6,7 +6,6 @@ first.
 
 from __future__ import annotations
 
-import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from coordq.clock import monotonic
+from coordq.data_file import read_lines
 from coordq.durations import format_duration
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -110,7 +110,8 @@ def enqueue_file(
 def _open(path: str) -> Iterator[IO[bytes]]:
     if path == "-":
         with tempfile.SpooledTemporaryFile(IN_MEMORY_MAX) as copy:
-            shutil.copyfileobj(sys.stdin.buffer, copy)
+            for line in _lines(sys.stdin.buffer):
+                copy.write(line)
             copy.seek(0)
             yield copy
         return
@@ -141,9 +142,16 @@ def _check(file: IO[bytes], parser: LineParser) -> CheckedFile:
     return checked
 
 
+def _lines(file: IO[bytes]) -> Iterator[bytes]:
+    try:
+        yield from read_lines(file)
+    except ValueError as error:
+        raise InvalidInput(f"--file: {error}. Write one task on each line.") from error
+
+
 def _numbered(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
     """The lines that are not blank, with their numbers."""
-    return ((number, line) for number, line in enumerate(file, 1) if line.strip())
+    return ((number, line) for number, line in enumerate(_lines(file), 1) if line.strip())
 
 
 def _report_invalid(checked: CheckedFile, *, cli: GlobalOptions, skip_invalid: bool) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from coordq import json_fields
+from coordq import data_file, json_fields
 from coordq.errors import InvalidMessage
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.task_arguments import read_arguments
@@ -38,8 +38,17 @@ def read_body(pairs: tuple[str, ...], body: str | None, text: str | None) -> Any
 def read_text(file: str) -> str:
     """The text of a file; - is stdin. Raises InvalidMessage."""
     try:
-        return sys.stdin.read() if file == "-" else Path(file).read_text()
-    except (OSError, UnicodeDecodeError) as error:
+        return data_file.read_text(sys.stdin.buffer if file == "-" else Path(file))
+    except ValueError as error:
+        raise InvalidMessage(f"{file}: {error}.") from error
+
+
+def read_lines(file: str) -> list[str]:
+    """The lines of a file; - is stdin. Raises InvalidMessage."""
+    try:
+        with click.open_file(file, "rb") as opened:
+            return [line.decode("utf-8-sig") for line in data_file.read_lines(opened)]
+    except (OSError, ValueError) as error:
         raise InvalidMessage(f"{file} cannot be read: {error}.") from error
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NoReturn
 
+from coordq.data_file import read_bytes
 from coordq.errors import InvalidArguments
 
 _JSON_STARTS = '{["-0123456789tfn'
@@ -84,8 +85,7 @@ def _parse_json(text: str, source: str) -> Any:
 
 def _read_file(path: str, key: str) -> str:
     try:
-        data = sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
-        return data.decode()
+        return read_bytes(sys.stdin.buffer if path == "-" else Path(path)).decode()
     except UnicodeDecodeError as error:
         raise InvalidArguments(
             f"{key}: the file {path!r} is not UTF-8 text. Pass its path instead.", argument=key

@@ -78,10 +78,10 @@ CASES: list[tuple[str, str, Callable[[], object]]] = [
 ]
 
 FILES: list[tuple[str, str, str]] = [
-    ("a.yaml", "routes: [", "neither YAML nor JSON"),
+    ("a.yaml", "routes: [", "this is not YAML"),
     ("a.yaml", "just words", "keys with values"),
     ("a.yaml", "", "keys with values"),
-    ("a.json", '{"routes": ', "neither YAML nor JSON"),
+    ("a.json", '{"routes": ', "line 1: this is not JSON"),
     ("a.toml", "routes = ", "not TOML"),
     ("a.yaml", "routes: {}", "at least one route"),
     ("a.yaml", "route: {a: [b]}", "did you mean 'routes'?"),
@@ -91,7 +91,7 @@ FILES: list[tuple[str, str, str]] = [
     ("a.yaml", "routes: {a: [b]}\nthreshold: high", "from -1 to 1"),
     ("a.yaml", "routes: {a: [b]}\nfallback: '@'", "not allowed"),
     ("a.yaml", "routes: {a: [b]}\nembedder: bert", "lexical or wordllama"),
-    ("a.yaml", "routes: !!python/object:os.system {}", "neither YAML nor JSON"),
+    ("a.yaml", "routes: !!python/object:os.system {}", "line 1: the tag"),
 ]
 
 LABELLED: list[tuple[str, str]] = [

@@ -341,7 +341,7 @@ BAD_FILES: list[tuple[str, str]] = [
     ("name: f\nname: g", "line 2: 'name' is there twice"),
     ("1: f", "line 1: the key 1 is not text"),
     ("name: &a f\nx: *a", "line 2: aliases (*name) are not read"),
-    ("name: !!python/object/apply:os.system [id]", "could not determine a constructor"),
+    ("name: !!python/object/apply:os.system [id]", "os.system' is not read"),
     ("tasks: {a: {}}", "name: write what the flow is called"),
     ("name: f", "tasks: write at least one task"),
     ("name: f\ntasks: []", "tasks: write at least one task"),

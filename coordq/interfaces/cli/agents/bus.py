@@ -16,7 +16,7 @@ from coordq.interfaces.cli.agents.bus_channels import (
 from coordq.interfaces.cli.agents.bus_dead_letter import bus_dead_letter
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.message_body import body_options, read_body, read_json, read_text
+from coordq.interfaces.cli.message_body import body_options, read_body, read_json, read_lines
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.views.table import print_json, print_json_line, print_text
 from coordq.interfaces.views.text_format import format_time_of_day, one_line, value_text
@@ -213,7 +213,7 @@ def _print_message(cli: GlobalOptions, message: Message) -> None:
 
 
 def _read_lines(file: str) -> list[Any]:
-    lines = enumerate(read_text(file).splitlines(), 1)
+    lines = enumerate(read_lines(file), 1)
     return [read_json(line, f"line {number}") for number, line in lines if line.strip()]
 
 

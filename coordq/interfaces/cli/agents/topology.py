@@ -110,16 +110,13 @@ def _parse(
 
 
 def _read(file: Path) -> Topology:
-    import yaml
-
+    from coordq.data_file import parse, read_text
     from coordq.fleet.topology.topology import invalid_topology, read_topology
 
     try:
-        fields = yaml.safe_load(file.read_text())
-    except OSError as error:
-        raise invalid_topology("form", f"{file} cannot be read: {error.strerror}.") from error
-    except (yaml.YAMLError, UnicodeDecodeError) as error:
-        raise invalid_topology("form", f"{file} is neither JSON nor YAML.") from error
+        fields = parse(read_text(file), ".yaml")  # or JSON, whatever its name is
+    except ValueError as error:
+        raise invalid_topology("form", f"{file}: {error}.") from error
     if isinstance(fields, dict) and {"version", "topology"} <= set(fields):
         fields = fields["topology"]  # from `coordq topology show --json`
     return read_topology(fields)

@@ -14,6 +14,7 @@ from typing import Final
 
 from coordq.suggestions import did_you_mean
 from coordq.work.flow.file.fields import FieldReader
+from coordq.work.flow.file.text import SizeBudget
 from coordq.work.flow.flow import Flow
 from coordq.work.flow.step import Step, StepGroup
 
@@ -33,12 +34,13 @@ class IncludeScope:
     """The files that are being read, each included by the one before it."""
     opened: list[Path]
     """All files of the flow so far. Every scope of one flow shares this list."""
+    budget: SizeBudget
 
     @classmethod
     def of(cls, path: Path) -> IncludeScope:
         """The scope of a flow whose first file is at `path`."""
         resolved = path.resolve()
-        return cls(resolved.parent, (resolved,), [])
+        return cls(resolved.parent, (resolved,), [], SizeBudget())
 
     def include(self, reader: FieldReader, place: str, name: str) -> tuple[Path, IncludeScope]:
         """The path of a file that another one includes, and its scope. Raises InvalidFlow."""

@@ -45,7 +45,7 @@ from typing import Any, Final, NoReturn
 from coordq.suggestions import did_you_mean
 from coordq.work.flow.file.fields import FieldReader
 from coordq.work.flow.file.includes import IncludedFlow, IncludeScope
-from coordq.work.flow.file.text import fill_parameters, read_data, read_text
+from coordq.work.flow.file.text import SizeBudget, fill_parameters, read_data, read_text
 from coordq.work.flow.file.text import refuse as refuse_file
 from coordq.work.flow.flow import Flow
 from coordq.work.flow.flow_base import EDGE_OPTIONS, as_list
@@ -69,6 +69,7 @@ _MILESTONE_KEYS: Final = ("name", "needs", "by")
 _SYNTHESIZE_KEYS: Final = ("of", "same", "at_least")
 _MARKS: Final = ("?", "!", "=")
 _ERROR_INPUT: Final = "$error"
+_INPUT_DOTS_MAX: Final = 100
 
 
 def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
@@ -78,7 +79,10 @@ def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
 
 def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
     """Parse the text of the flow file at `path`, as `read_file` does."""
-    return _FlowFileParser(path, IncludeScope.of(path)).parse(_load(text, path, parameters or {}))
+    scope = IncludeScope.of(path)
+    return _FlowFileParser(path, scope).parse(
+        _load(text, path, parameters or {}, budget=scope.budget)
+    )
 
 
 def _load(
@@ -86,13 +90,17 @@ def _load(
     path: Path,
     parameters: Mapping[str, str],
     *,
+    budget: SizeBudget,
     hint: Callable[[str], str] = "--set {}=...".format,
 ) -> dict[str, Any]:
+    budget.spend(len(text), path)
     data = read_data(text, path)
     defaults = data.pop("parameters", {})
     if not isinstance(defaults, dict) or not all(isinstance(v, str) for v in defaults.values()):
         refuse_file(path, 'parameters: write names with texts, such as {depth: "2"}')
-    filled: dict[str, Any] = fill_parameters(data, {**defaults, **parameters}, path, hint=hint)
+    filled: dict[str, Any] = fill_parameters(
+        data, {**defaults, **parameters}, path, budget=budget, hint=hint
+    )
     return filled
 
 
@@ -177,6 +185,7 @@ class _FlowFileParser(FieldReader):
             read_text(path),
             path,
             parameters,
+            budget=scope.budget,
             hint=lambda name: f"`set: {{{name}: ...}}` in {self.path.name}",
         )
         parser = _FlowFileParser(path, scope)
@@ -362,6 +371,8 @@ class _FlowFileParser(FieldReader):
         """Key, mark and path of an input. The longest key wins, since keys may contain dots."""
         if not isinstance(text, str):
             self.refuse(place, "write the key of a task")
+        if text.count(".") > _INPUT_DOTS_MAX:  # the search for the key takes quadratic time
+            self.refuse(place, f"it has more than {_INPUT_DOTS_MAX} dots: write a shorter path")
         text = text.strip()
         mark = text[-1] if text.endswith(_MARKS) else ""
         words = text.removesuffix(mark).split(".")

@@ -1,27 +1,16 @@
-"""Reads the text of a flow file, YAML or JSON, as plain data, and fills in its `${name}`.
-
-YAML is restricted to what JSON can express: tags and anchors are errors; dates, `on`, `yes` and
-`no` are text.
-"""
+"""Reads the text of a flow file, YAML or JSON, as plain data, and fills in its `${name}`."""
 
 from __future__ import annotations
 
-import json
-import re
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-import yaml
-from yaml.nodes import MappingNode
-
-from coordq import config_file
+from coordq import data_file
 from coordq.config_file import substitute, variables_in
 from coordq.errors import InvalidFlow
 
-FILE_MAX: Final = 16 * 1024 * 1024
-"""Characters."""
 DEPTH_MAX: Final = 50
 
 
@@ -33,95 +22,54 @@ def refuse(path: Path, why: str, **facts: Any) -> NoReturn:
 def read_text(path: Path) -> str:
     """The text of a file. Raises InvalidFlow."""
     try:
-        text = config_file.read_text(path)
+        return data_file.read_text(path)
     except ValueError as error:
         refuse(path, str(error))
-    if len(text) > FILE_MAX:
-        refuse(path, f"it has {len(text):,} characters; {FILE_MAX:,} are allowed: use Python")
-    return text
+
+
+class SizeBudget:
+    """Limits the characters of all files of one flow, with their parameters filled in."""
+
+    def __init__(self) -> None:
+        self._left = data_file.SIZE_MAX
+
+    def spend(self, characters: int, path: Path) -> None:
+        """Count characters of the file at `path`. Raises InvalidFlow above the limit."""
+        self._left -= characters
+        if self._left < 0:
+            refuse(
+                path,
+                "with its parameters and included files, the flow has more than "
+                f"{data_file.SIZE_MAX:,} characters: build it in Python",
+            )
 
 
 def read_data(text: str, path: Path) -> dict[str, Any]:
     """Parse JSON if the file is named `.json`, else YAML. Raises InvalidFlow."""
-    data = _json(text, path) if path.suffix.lower() == ".json" else _yaml(text, path)
+    try:
+        data = data_file.parse(text, ".json" if path.suffix.lower() == ".json" else ".yaml")
+    except ValueError as error:
+        refuse(path, str(error))
     if not isinstance(data, dict):
         refuse(path, "it is not a mapping: begin with `name:` and `tasks:`")
     return data
 
 
-def _json(text: str, path: Path) -> Any:
-    def refuse_constant(word: str) -> NoReturn:
-        refuse(path, f"{word} is not JSON")
-
-    def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found = dict(pairs)
-        if len(found) < len(pairs):
-            [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
-            refuse(path, f"{key!r} is there twice in one object")
-        return found
-
-    try:
-        return json.loads(text, parse_constant=refuse_constant, object_pairs_hook=unique_keys)
-    except json.JSONDecodeError as error:
-        refuse(path, f"line {error.lineno}: this is not JSON: {error.msg}")
-    except (ValueError, RecursionError) as error:
-        refuse(path, f"this is not JSON that can be read: {error}")
-
-
-class _Loader(yaml.SafeLoader):
-    """Understands only the part of YAML that JSON can express."""
-
-    def compose_node(self, parent: Any, index: Any) -> Any:
-        if self.check_event(yaml.AliasEvent):
-            event = self.peek_event()  # type: ignore[no-untyped-call]
-            raise yaml.YAMLError(f"line {event.start_mark.line + 1}: aliases (*name) are not read")
-        return super().compose_node(parent, index)
-
-    def construct_mapping(self, node: MappingNode, deep: bool = False) -> dict[Any, Any]:  # noqa: FBT001, FBT002 - as PyYAML calls it
-        seen: set[Any] = set()
-        for key_node, _ in node.value:
-            key = self.construct_object(key_node, deep=True)
-            line = key_node.start_mark.line + 1
-            if not isinstance(key, str):
-                raise yaml.YAMLError(f"line {line}: the key {key!r} is not text: put it in quotes")
-            if key in seen:
-                raise yaml.YAMLError(f"line {line}: {key!r} is there twice")
-            seen.add(key)
-        return super().construct_mapping(node, deep=deep)
-
-
-_Loader.yaml_implicit_resolvers = {
-    first: [
-        (tag, pattern)
-        for tag, pattern in found
-        if tag.rpartition(":")[2] in ("null", "int", "float")
-    ]
-    for first, found in yaml.SafeLoader.yaml_implicit_resolvers.items()
-}
-_Loader.add_implicit_resolver(
-    "tag:yaml.org,2002:bool", re.compile(r"(?:true|True|TRUE|false|False|FALSE)\Z"), list("tTfF")
-)
-
-
-def _yaml(text: str, path: Path) -> Any:
-    try:
-        return yaml.load(text, Loader=_Loader)  # noqa: S506 - a restricted SafeLoader
-    except yaml.MarkedYAMLError as error:
-        mark = error.problem_mark
-        line = f"line {mark.line + 1}: " if mark is not None else ""
-        refuse(path, f"{line}this is not YAML: {error.problem or error.context}")
-    except (yaml.YAMLError, ValueError, RecursionError) as error:
-        refuse(path, " ".join(str(error).split()) or "it is nested too deep")
-
-
 def fill_parameters(
-    data: Any, parameters: Mapping[str, str], path: Path, *, hint: Callable[[str], str]
+    data: Any,
+    parameters: Mapping[str, str],
+    path: Path,
+    *,
+    budget: SizeBudget,
+    hint: Callable[[str], str],
 ) -> Any:
     """`data` with the values of parameters in place of each `${name}` in its texts, not in keys.
 
     hint: how to set a parameter, for error messages. Raises InvalidFlow for a parameter
     without a value, and for one that the file does not use.
     """
+    used = Counter(_variables(data))
+    budget.spend(sum(len(parameters.get(name, "")) * uses for name, uses in used.items()), path)
     try:
         filled = _fill(data, parameters)
     except KeyError as error:
@@ -129,7 +77,6 @@ def fill_parameters(
         refuse(path, f"${{{name}}} has no value: add {hint(name)}", parameter=name)
     except ValueError as error:
         refuse(path, str(error))
-    used = _variables(data)
     for name in parameters:
         if name not in used:
             refuse(path, f"it does not use ${{{name}}}: leave out {hint(name)}")
@@ -146,8 +93,8 @@ def _fill(value: Any, parameters: Mapping[str, str], depth: int = 0) -> Any:
     return substitute(value, parameters) if isinstance(value, str) else value
 
 
-def _variables(value: Any) -> set[str]:
+def _variables(value: Any) -> list[str]:
     if isinstance(value, str):
         return variables_in(value)
     items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return set().union(*map(_variables, items))
+    return [name for item in items for name in _variables(item)]

@@ -1,0 +1,242 @@
+"""Reads files that anybody may have written, in bounded time and memory.
+
+No other module imports a parser of YAML or TOML. YAML is restricted to what JSON can express:
+aliases and tags are errors; dates, `on`, `yes` and `no` are text.
+
+Every error is a ValueError whose message can follow the name of the file.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import IO, Any, Final, NoReturn
+
+SIZE_MAX: Final = 16 * 1024 * 1024
+"""Bytes of a file, or of a line of a file that is read line by line."""
+DEPTH_MAX: Final = 100
+VALUES_MAX: Final = 1_000_000
+DIGITS_MAX: Final = 200
+KEY_MAX: Final = 1024
+"""Characters of a key, as in YAML. Readers copy it for each value below it, to name the place."""
+TOML_SIZE_MAX: Final = 1024 * 1024
+"""Characters. The parser of TOML needs far more time and memory than the others."""
+TOML_DOTS_MAX: Final = 20_000
+"""Dots outside of strings; each one in a key may make a table."""
+
+_TOO_DEEP: Final = f"it is nested more than {DEPTH_MAX} levels deep"
+_TOO_MANY: Final = f"it has more than {VALUES_MAX:,} values"
+_TOO_LONG: Final = f"a number has more than {DIGITS_MAX} digits: put it in quotes"
+
+
+def read_bytes(source: Path | IO[bytes]) -> bytes:
+    """The content of a file or stream. Raises OSError, and ValueError above SIZE_MAX."""
+    if isinstance(source, Path):
+        with source.open("rb") as file:
+            return read_bytes(file)
+    data = source.read(SIZE_MAX + 1)
+    if len(data) > SIZE_MAX:
+        raise ValueError(f"it has more than the {SIZE_MAX:,} bytes allowed")
+    return data
+
+
+def read_text(source: Path | IO[bytes]) -> str:
+    """The text of a UTF-8 file or stream. Raises ValueError, which says why it cannot be read."""
+    try:
+        return read_bytes(source).decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise ValueError(f"byte {error.start} is not UTF-8: save the file as UTF-8") from error
+    except OSError as error:
+        raise ValueError(f"it cannot be read: {error.strerror}; give the path of a file") from error
+
+
+def read_lines(file: IO[bytes]) -> Iterator[bytes]:
+    """The lines of a file of any size. Raises ValueError for a line above SIZE_MAX."""
+    for number, line in enumerate(iter(lambda: file.readline(SIZE_MAX + 1), b""), 1):
+        if len(line) > SIZE_MAX:
+            raise ValueError(f"line {number} has more than the {SIZE_MAX:,} bytes allowed")
+        yield line
+
+
+def parse(text: str, suffix: str) -> Any:
+    """Parse JSON for the suffix `.json`, TOML for `.toml`, and else YAML. Raises ValueError."""
+    parser = {".json": _parse_json, ".toml": _parse_toml}.get(suffix.lower(), _parse_yaml)
+    try:
+        data = parser(text)
+    except RecursionError:
+        raise ValueError(_TOO_DEEP) from None
+    _check_limits(data)
+    return data
+
+
+def _check_limits(data: Any) -> None:
+    level, count, too_large = [data], 0, 10**DIGITS_MAX
+    for _ in range(DEPTH_MAX + 1):
+        count += len(level)
+        if count > VALUES_MAX:
+            raise ValueError(_TOO_MANY)
+        below: list[Any] = []
+        for value in level:
+            if isinstance(value, dict | list):
+                below += _values_of(value) if isinstance(value, dict) else value
+            elif isinstance(value, int) and abs(value) >= too_large:
+                raise ValueError(_TOO_LONG)
+        if not below:
+            return
+        level = below
+    raise ValueError(_TOO_DEEP)
+
+
+def _values_of(mapping: dict[str, Any]) -> Iterable[Any]:
+    if max(map(len, mapping), default=0) > KEY_MAX:
+        raise ValueError(f"a key has more than the {KEY_MAX:,} characters allowed")
+    return mapping.values()
+
+
+# -- JSON ------------------------------------------------------------------------------------------
+
+
+def _parse_json(text: str) -> Any:
+    def refuse_constant(word: str) -> NoReturn:
+        raise ValueError(f"{word} is not JSON")
+
+    def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        found = dict(pairs)
+        if len(found) < len(pairs):
+            [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
+            raise ValueError(f"{key!r:.100} is there twice in one object")
+        return found
+
+    try:
+        return json.loads(text, parse_constant=refuse_constant, object_pairs_hook=unique_keys)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"line {error.lineno}: this is not JSON: {error.msg}") from error
+    except RecursionError:
+        raise ValueError(f"this is not JSON that can be read: {_TOO_DEEP}") from None
+
+
+# -- TOML ------------------------------------------------------------------------------------------
+
+# Closing quotes are optional, so that a match never fails and no text is searched twice.
+_TOML_STRING_OR_COMMENT: Final = (
+    r'(?s)"{3}(?:[^"\\]+|\\.|"(?!""))*"{0,5}'
+    r"|'{3}(?:[^']+|'(?!''))*'{0,5}"
+    r'|"(?:[^"\\\n]+|\\.)*"?'
+    r"|'[^'\n]*'?"
+    r"|#[^\n]*"
+)
+
+
+def _parse_toml(text: str) -> Any:
+    import tomllib
+
+    if len(text) > TOML_SIZE_MAX:
+        raise ValueError(f"it has more than the {TOML_SIZE_MAX:,} characters allowed for TOML")
+    # For a key such as a.a.a, tomllib's time and memory grow with the square of its length.
+    bare = re.sub(_TOML_STRING_OR_COMMENT, "", text)
+    if any(part.count(".") > DEPTH_MAX for part in re.split(r"[=,\n]", bare)):
+        raise ValueError(_TOO_DEEP)
+    if bare.count(".") > TOML_DOTS_MAX:
+        raise ValueError(f"its keys and numbers have more than {TOML_DOTS_MAX:,} dots")
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(f"this is not TOML: {error}") from error
+
+
+# -- YAML ------------------------------------------------------------------------------------------
+
+_TAG: Final = "tag:yaml.org,2002:"
+_DIRECTIVES_MAX: Final = 1000
+_WORDS: Final = {
+    **dict.fromkeys(("", "~", "null", "Null", "NULL")),
+    **dict.fromkeys(("true", "True", "TRUE"), True),
+    **dict.fromkeys(("false", "False", "FALSE"), False),
+}
+_MAYBE_NUMBER: Final = re.compile(r"[-+.0-9][-+.:_0-9a-fA-FxinIN]*\Z")
+
+
+def _parse_yaml(text: str) -> Any:
+    import yaml
+
+    if text.count("%TAG") > _DIRECTIVES_MAX:  # libyaml compares each one with all others
+        raise ValueError("tags (%TAG) are not read")
+    try:
+        return _YAMLReader(text).document()
+    except yaml.MarkedYAMLError as error:
+        last = text.count("\n")  # libyaml puts the end of the text on a line of its own
+        line = f"line {min(error.problem_mark.line, last) + 1}: " if error.problem_mark else ""
+        raise ValueError(f"{line}this is not YAML: {error.problem or error.context}") from error
+    except yaml.YAMLError as error:
+        raise ValueError(f"this is not YAML: {' '.join(str(error).split())}") from error
+
+
+class _YAMLReader:
+    """Builds values from the events of PyYAML's parser, so that it can stop at a limit."""
+
+    def __init__(self, text: str) -> None:
+        import yaml
+
+        self._yaml = yaml
+        self._loader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(text)
+        self._values = 0
+
+    def document(self) -> Any:
+        """The value of the only document; None without one."""
+        self._loader.get_event()  # the start of the stream
+        data = None
+        for number, start in enumerate(self._until(self._yaml.StreamEndEvent)):
+            if number:
+                _refuse(start, "a second document (---) is not read")
+            [data] = (self._value(one, 0) for one in self._until(self._yaml.DocumentEndEvent))
+        return data
+
+    def _until(self, end: type) -> Iterator[Any]:
+        while not isinstance(event := self._loader.get_event(), end):
+            yield event
+
+    def _value(self, event: Any, depth: int) -> Any:
+        self._values += 1
+        if depth > DEPTH_MAX or self._values > VALUES_MAX:
+            _refuse(event, _TOO_DEEP if depth > DEPTH_MAX else _TOO_MANY)
+        if isinstance(event, self._yaml.AliasEvent):
+            _refuse(event, "aliases (*name) are not read: write the value itself")
+        if event.tag not in {None, _TAG + "str"}:
+            _refuse(event, f"the tag {event.tag!r:.100} is not read: write a plain value")
+        if isinstance(event, self._yaml.ScalarEvent):
+            return self._scalar(event)
+        if isinstance(event, self._yaml.MappingStartEvent):
+            return self._mapping(depth + 1)
+        return [self._value(one, depth + 1) for one in self._until(self._yaml.SequenceEndEvent)]
+
+    def _mapping(self, depth: int) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        for event in self._until(self._yaml.MappingEndEvent):
+            key = self._value(event, depth)
+            self._values -= 1  # a key does not count
+            if not isinstance(key, str):
+                _refuse(event, f"the key {key!r:.100} is not text: put it in quotes")
+            if key in found:
+                _refuse(event, f"{key!r:.100} is there twice")
+            found[key] = self._value(self._loader.get_event(), depth)
+        return found
+
+    def _scalar(self, event: Any) -> Any:
+        text = event.value
+        if event.style or event.tag:
+            return text
+        if not _MAYBE_NUMBER.match(text):
+            return _WORDS.get(text, text)
+        if len(text) > DIGITS_MAX:  # 1:1:1 is a number to the base 60, and takes quadratic time
+            _refuse(event, _TOO_LONG)
+        tag = self._loader.resolve(self._yaml.ScalarNode, text, event.implicit)
+        if tag not in {_TAG + "int", _TAG + "float"}:
+            return text
+        return self._loader.yaml_constructors[tag](self._loader, self._yaml.ScalarNode(tag, text))
+
+
+def _refuse(event: Any, why: str) -> NoReturn:
+    raise ValueError(f"line {event.start_mark.line + 1}: {why}")
