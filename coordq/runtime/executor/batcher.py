@@ -163,6 +163,11 @@ class TaskBatcher:
         run = pending.run = Execution(items[0].run.claim, handler, grace_s=self._grace_s)
         try:
             results = await self._results(run, items)
+        except (asyncio.CancelledError, GeneratorExit, RuntimeError) as error:
+            if not run.is_current:
+                raise
+            # The handler has cancelled or closed this asyncio task; its tasks must still end.
+            results = [BatchItemResult(error=error)] * len(items)
         finally:
             run.close()
         for item, result in zip(items, results, strict=True):

@@ -11,13 +11,12 @@ from __future__ import annotations
 import asyncio
 import faulthandler
 import logging
-import os
 import random
 import signal
 import socket
 import sys
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
 
 from coordq import blocking_waits, clock
 from coordq.background_tasks import BackgroundTasks
@@ -31,6 +30,10 @@ from coordq.runtime import exit_deadline, logs
 from coordq.runtime.executor.breaker_reporter import BreakerReporter
 from coordq.runtime.executor.builtin_tasks import builtin
 from coordq.runtime.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
+from coordq.runtime.executor.containment import forks
+from coordq.runtime.executor.containment.event_loop import run_until_done
+from coordq.runtime.executor.containment.process_exit import exit_now, limit_exit
+from coordq.runtime.executor.containment.working_directory import working_directory
 from coordq.runtime.executor.context_clients import ContextClients
 from coordq.runtime.executor.executor import Executor
 from coordq.runtime.executor.input_loader import InputLoader
@@ -217,6 +220,10 @@ class ChildMain:
             )
             self._consumers.append(TaskConsumer(shard, context=shared, claim_filter=claim_filter))
 
+    def is_running(self, member: str) -> bool:
+        """Whether the handler of a claim runs here."""
+        return self._executor.is_running(member)
+
     def _ready_message(self) -> Message:
         agents = [
             {
@@ -387,7 +394,7 @@ class ChildMain:
         self._parent.send({"event": "bye"})
         await self._parent.flush()
         if stuck:
-            _exit(int(self._failed))  # handlers in threads would keep the process alive
+            exit_now(int(self._failed))  # handlers in threads would keep the process alive
         await self._executor.close()
         await self._clients.close()
         await self._engine.close()
@@ -409,14 +416,6 @@ def _capabilities(agent: Agent) -> AgentCapabilities:
     )
 
 
-def _exit(code: int) -> None:
-    """Exit without waiting for threads."""
-    logging.shutdown()
-    sys.stdout.flush()
-    sys.stderr.flush()
-    os._exit(code)
-
-
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     try:
         import uvloop
@@ -431,6 +430,8 @@ def main(argv: list[str]) -> int:
     signal.signal(signal.SIGINT, lambda *_: None)
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     sock = socket.socket(fileno=socket_fd)
+    forks.keep_private(sock)
+    forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
     start = ipc.receive(sock)
     if start is None:
         return 0
@@ -453,10 +454,20 @@ def main(argv: list[str]) -> int:
 
     async def run() -> int:
         child = ChildMain(settings, name=name, claim_table=claim_table, agents=agents)
+        working_directory.watch(child.is_running)
         return await child.run(sock)
 
+    return _run_to_exit(run())
+
+
+def _run_to_exit(work: Coroutine[Any, Any, int]) -> int:
     with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(run())
+        code = 1
+        try:
+            code = run_until_done(runner.get_loop(), work)
+        finally:
+            limit_exit(code)
+        return code
 
 
 if __name__ == "__main__":

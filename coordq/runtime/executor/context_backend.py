@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import math
+import os
 import threading
 from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property
@@ -51,6 +52,7 @@ class ContextBackend:
         self._stop = stop
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
+        self._pid = os.getpid()
 
     @cached_property
     def _engine(self) -> AsyncEngine:
@@ -108,6 +110,11 @@ class ContextBackend:
 
     def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
         """Run a coroutine on the event loop, and wait for it in the calling thread."""
+        if os.getpid() != self._pid:
+            work.close()
+            raise CoordqError(
+                "A forked process cannot checkpoint, spawn or wait: make the call in the handler."
+            )
         if threading.get_ident() == self._thread:
             work.close()
             raise CoordqError(

@@ -22,6 +22,14 @@ if TYPE_CHECKING:
 _log: Final = logging.getLogger("coordq.worker")
 
 
+def is_current_task(task: asyncio.Task[Any] | None) -> bool:
+    """Whether the caller runs in this asyncio task; not so when the garbage collector closes it."""
+    try:
+        return asyncio.current_task() is task
+    except RuntimeError:
+        return False
+
+
 class Execution:
     """One run of a task, in the asyncio task that created this object."""
 
@@ -58,10 +66,7 @@ class Execution:
     @property
     def is_current(self) -> bool:
         """Whether the current asyncio task is the one of this run."""
-        try:
-            return asyncio.current_task() is self._task
-        except RuntimeError:
-            return False
+        return is_current_task(self._task)
 
     @property
     def timeout_ms(self) -> int:

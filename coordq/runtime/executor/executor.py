@@ -25,6 +25,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments
 from coordq.runtime.executor import outcomes, result_validation
 from coordq.runtime.executor.batcher import TaskBatcher
+from coordq.runtime.executor.containment.working_directory import working_directory
 from coordq.runtime.executor.context_backend import ContextBackend
 from coordq.runtime.executor.execution import Execution
 from coordq.runtime.executor.isolated_process import Isolation, run_isolated
@@ -83,7 +84,7 @@ class Executor:
     agents: the agents, or their handlers by task name.
     reporter: takes progress and log lines.
     provider: called for `ctx.client`, with True for an async client, False for a sync one.
-    threads: how many sync handlers and dependency providers may run at a time.
+    threads: how many sync handlers and dependency providers may run at a time, or their pool.
     result_max: the largest result, in bytes of JSON.
     isolation: what the process of an isolated handler must know.
     engine: called for the engine that carries checkpoints, waits and new tasks, when it is needed.
@@ -99,7 +100,7 @@ class Executor:
         *,
         reporter: ReporterProtocol | None = None,
         provider: ClientProvider = no_client,
-        threads: int = 16,
+        threads: int | ThreadPool = 16,
         result_max: int = PAYLOAD_MAX,
         isolation: Isolation | None = None,
         engine: Callable[[], AsyncEngine] | None = None,
@@ -116,7 +117,7 @@ class Executor:
         self._isolation = isolation or Isolation()
         self._result_max = result_max
         self._chance = chance
-        self._threads = ThreadPool(threads)
+        self._threads = ThreadPool(threads) if isinstance(threads, int) else threads
         self._middleware = MiddlewareChain(self._threads, grace_s=grace_s)
         self._context_backend = engine and ContextBackend(engine, stop=self.cancel)
         self._batcher = TaskBatcher(
@@ -138,6 +139,10 @@ class Executor:
     def stuck(self) -> int:
         """How many threads are blocked by handlers whose run is over."""
         return self._threads.stuck
+
+    def is_running(self, member: str) -> bool:
+        """Whether the claim with this key runs here."""
+        return member in self._running
 
     # Start and end of the worker
 
@@ -202,6 +207,8 @@ class Executor:
         finally:
             del self._running[claim.key]
             run.close()
+            if working_directory.changed_by:
+                working_directory.release(claim.key)
             try:  # noqa: SIM105 - suppress() would cost time in every run
                 current_claims.reset(token)
             except ValueError:  # the garbage collector closes an abandoned run in another context

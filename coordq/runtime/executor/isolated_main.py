@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
 import socket
 import sys
 import threading
+import traceback
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
@@ -17,10 +19,14 @@ from coordq import blocking_waits
 from coordq.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, InvalidAgent
 from coordq.runtime import logs
+from coordq.runtime.executor.containment import forks
+from coordq.runtime.executor.containment.event_loop import run_until_done
+from coordq.runtime.executor.containment.process_exit import exit_now, flush_output
 from coordq.runtime.executor.context_clients import ContextClients
 from coordq.runtime.executor.executor import Executor
 from coordq.runtime.executor.isolated_process import LENGTH, frame
 from coordq.runtime.executor.loader import load
+from coordq.runtime.executor.thread_pool import ThreadPool
 from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.wait_state import SavedState
@@ -40,8 +46,11 @@ class _ParentPipe:
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self._lock = threading.Lock()
+        self._pid = os.getpid()
 
     def send(self, *message: Any) -> None:
+        if os.getpid() != self._pid:
+            return  # a fork has no socket
         with self._lock:
             self._sock.sendall(frame(list(message)))
 
@@ -70,15 +79,17 @@ def _die_with_worker(sock: socket.socket) -> None:
         os.killpg(0, signal.SIGKILL)
 
 
-async def _run(job: dict[str, Any], pipe: _ParentPipe) -> TaskOutcome | None:
+async def _run(
+    job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
+) -> TaskOutcome | None:
     claim = _claim(job)
     blocking_waits.served_namespaces.add(job["namespace"])
-    handler = _load(job["targets"], claim.name)
     clients: list[ContextClients] = []
+    facts = _engine_facts(job)  # before the handler can change the environment or the folder
 
     def provide(asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
         if not clients:
-            clients.append(ContextClients(_engine_facts(job)))
+            clients.append(ContextClients(facts))
         return clients[0].get(asynchronous)
 
     def engine() -> AsyncEngine:
@@ -89,7 +100,7 @@ async def _run(job: dict[str, Any], pipe: _ParentPipe) -> TaskOutcome | None:
         {handler.name: handler},
         reporter=pipe,
         provider=provide,
-        threads=THREADS,
+        threads=threads,
         result_max=job["result_max"],
         engine=engine,
     )
@@ -130,18 +141,51 @@ def _outcome_message(outcome: TaskOutcome) -> tuple[Any, ...]:
     return "outcome", outcome.kind, outcome.body.decode(), outcome.delay_ms, outcome.units
 
 
+def _run_and_report(
+    job: dict[str, Any], pipe: _ParentPipe, handler: Handler, threads: ThreadPool
+) -> None:
+    """Send the outcome before the loop closes, which waits for what the handler has left on it."""
+    with contextlib.closing(threads), asyncio.Runner() as runner:
+        try:
+            outcome = run_until_done(runner.get_loop(), _run(job, pipe, handler, threads))
+        except CoordqError as error:
+            pipe.send("unloadable", str(error))
+        except BaseException:  # noqa: BLE001 - a crash, in whichever thread this runs
+            traceback.print_exc()
+            exit_now(1)
+        else:
+            flush_output()
+            pipe.send(*(_outcome_message(outcome) if outcome else ("lost",)))
+
+
 def main() -> None:
     """Run the one task that the worker sends over the inherited socket."""
     sock = socket.socket(fileno=int(sys.argv[1]))
-    sock.set_inheritable(False)
+    forks.keep_private(sock)
+    forks.install()
     job = _read_job(sock)
     if job["logs"]:
         logs.configure(**job["logs"], everything=True)
     BackgroundTasks.start_thread(_die_with_worker, sock)
     pipe = _ParentPipe(sock)
+    sys.path[:] = job["path"]
+    with contextlib.suppress(OSError):  # a deploy may have removed it
+        os.chdir(job["cwd"])
     try:
-        outcome = asyncio.run(_run(job, pipe))
+        handler = _load(job["targets"], _claim(job).name)
     except CoordqError as error:
         pipe.send("unloadable", str(error))
-    else:
-        pipe.send(*(_outcome_message(outcome) if outcome else ("lost",)))
+        return
+    if handler.is_async:
+        _run_and_report(job, pipe, handler, ThreadPool(THREADS))
+        return
+    # A sync handler gets the main thread, which signal handlers and some libraries need.
+    threads = ThreadPool(1)
+    work = threads.adopt_thread()
+    loop_thread = BackgroundTasks.start_thread(_run_and_report, job, pipe, handler, threads)
+    work()
+    loop_thread.join()
+
+
+if __name__ == "__main__":
+    main()

@@ -21,13 +21,14 @@ import socket
 import struct
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.errors import InvalidAgent
 from coordq.progress import read_progress
 from coordq.runtime import logs
+from coordq.runtime.executor.containment import forks
 from coordq.runtime.executor.outcomes import Crashed
 from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome
@@ -43,9 +44,10 @@ THREADS: Final = 4
 LENGTH: Final = struct.Struct(">I")
 _ROOT: Final = str(Path(__file__).resolve().parents[3])
 # Finds coordq where the worker found it, also in a checkout that is not installed.
+# The module runs as the main one, which multiprocessing imports in the processes that it spawns.
 _START: Final = (
-    "import sys; sys.path.append(sys.argv[2]); "
-    "from coordq.runtime.executor.isolated_main import main; main()"
+    "import runpy, sys; sys.path.append(sys.argv[2]); "
+    "runpy.run_module('coordq.runtime.executor.isolated_main', None, '__main__', alter_sys=True)"
 )
 
 
@@ -55,12 +57,14 @@ class Isolation:
 
     targets: what the worker's agents were loaded from.
     url, namespace, shards: where `ctx.client` connects to.
+    cwd: the folder in which the process runs, wherever a handler has gone since.
     """
 
     targets: Sequence[str] = ()
     url: str | None = None
     namespace: str | None = None
     shards: int = 1
+    cwd: str = field(default_factory=os.getcwd)
 
 
 def frame(message: list[Any]) -> bytes:
@@ -83,6 +87,7 @@ async def run_isolated(
     without an outcome, InvalidAgent if it could not load the task.
     """
     ours, theirs = socket.socketpair()
+    forks.keep_private(ours)
     try:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT),
@@ -123,6 +128,8 @@ def _job(
         "saved_state": claim.saved_state and claim.saved_state.to_json(),
         "result_max": result_max,
         "targets": list(isolation.targets),
+        "cwd": isolation.cwd,
+        "path": [str(entry) for entry in sys.path],
         "url": isolation.url,
         "namespace": isolation.namespace,
         "shards": isolation.shards,

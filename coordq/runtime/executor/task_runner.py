@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.errors import InvalidArguments, UnrecognizedData
+from coordq.runtime.executor.execution import is_current_task
 from coordq.runtime.executor.input_loader import needs_inputs
 from coordq.runtime.executor.outcomes import failed, snoozed
 from coordq.runtime.executor.slots import ActiveClaim, Slots
@@ -216,8 +217,13 @@ class TaskRunner:
         began = active.started_at = clock.monotonic()
         try:
             outcome = await self._executor.run(claim)
-        except asyncio.CancelledError:
-            outcome = None
+        except (asyncio.CancelledError, GeneratorExit) as error:
+            if isinstance(error, GeneratorExit) and not is_current_task(active.task):
+                raise  # nobody awaits this run any more
+            # Without a reason, the handler has cancelled or closed the asyncio task of its run.
+            if not active.reason:
+                _log.error("task %s (%s) ended with %r, no retry", claim.id, claim.name, error)
+                outcome = failed(claim, error, "exception")
         except Exception as error:  # noqa: BLE001 - a bug of ours must not hold the task for ever
             _log.exception("task %s (%s): the executor failed", claim.id, claim.name)
             outcome = failed(claim, error, "executor")

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from coordq.background_tasks import BackgroundTasks
 from coordq.blocking_waits import while_blocked
+from coordq.runtime.executor.containment.working_directory import working_directory
 
 _log: Final = logging.getLogger("coordq.worker")
 
@@ -67,10 +68,19 @@ class ThreadPool:
             self._jobs.put(job)
             self._grow()
         try:
-            return await job.future
+            result, error = await job.future
         except asyncio.CancelledError:
             self._abandon(job)
             raise
+        if error is not None:
+            raise error  # not by the future: a GeneratorExit would close the awaiting coroutines
+        return result
+
+    def adopt_thread(self) -> Callable[[], None]:
+        """Count an existing thread as one of the pool; it must call the returned function."""
+        with self._lock:
+            self._live += 1
+        return self._work
 
     @contextmanager
     def _make_room(self) -> Iterator[None]:
@@ -131,12 +141,17 @@ class ThreadPool:
     def _run_job(self, job: _ThreadCall) -> None:
         result: Any = None
         error: BaseException | None = None
+        thread = threading.get_ident()
+        working_directory.pool_threads.add(thread)
         try:
             result = job.call()
-        except StopIteration as stop:  # a future cannot raise it
+        except StopIteration as stop:  # a coroutine cannot raise it
             error = RuntimeError(repr(stop))
         except BaseException as raised:  # noqa: BLE001 - it is raised where the call is awaited
             error = raised
+        working_directory.pool_threads.discard(thread)
+        if working_directory.changed_by:
+            working_directory.release(thread)
         with self._lock:
             job.ended = True
             self._stuck -= job.abandoned
@@ -157,9 +172,5 @@ class ThreadPool:
 
 
 def _settle(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
-    if future.done():
-        return
-    if error is None:
-        future.set_result(result)
-    else:
-        future.set_exception(error)
+    if not future.done():
+        future.set_result((result, error))

@@ -6,6 +6,7 @@ Only the end means something else: acknowledged, released for another try, or a 
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
@@ -238,6 +239,10 @@ class MessageConsumer:
             if outcome is not None and one.needs_reply:
                 await self._answer(one, outcome)
             return self._settle(consumer, one.entry, outcome)
+        except (GeneratorExit, asyncio.CancelledError) as error:
+            # The listener has closed or cancelled its asyncio task; the message must not stay held.
+            self._end_message(consumer, one.entry, "n", delay_ms=1000, reason=type(error).__name__)
+            raise
         except Exception as error:  # noqa: BLE001 - a bug of ours must not lose the message
             _log.exception("message %s (%s) could not be handled", one.id, one.name)
             why = f"internal: {error}"[:REASON_MAX]

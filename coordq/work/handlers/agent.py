@@ -155,7 +155,7 @@ class Agent:
         """Make a function a task of this agent: `@agent.task` or `@agent.task(timeout=30, ...)`.
 
         name: the task's name; by default the function's.
-        isolation: "process" runs each task in a new process that can be killed.
+        isolation: "process" runs each task in the main thread of a new process that can be killed.
         batch: how tasks are collected for one call. Each parameter is then a list with one entry
             for each task, and so is the result.
         schedule: a cron expression in UTC, an interval in seconds or as a timedelta, a dict of

@@ -25,20 +25,18 @@ What exceptions and changes in a hook do:
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordq.errors import InvalidAgent
 from coordq.suggestions import closest
 from coordq.work.handlers.context import Context
-from coordq.work.handlers.control_exceptions import ControlException
-
-if TYPE_CHECKING:
-    from coordq.work.handlers.control_exceptions import Suspended
+from coordq.work.handlers.control_exceptions import ControlException, Suspended
 
 CallNext = Callable[[], Awaitable[Any]]
 Hook = Callable[..., Any]
@@ -159,7 +157,9 @@ class Hooks:
                 result = hook(*args, **more)
                 if inspect.isawaitable(result):
                     await result
-            except Exception:  # noqa: BLE001 - as promised in the module's docstring
+            except (asyncio.CancelledError, GeneratorExit, Suspended):
+                raise
+            except BaseException:  # noqa: BLE001 - as promised in the module's docstring
                 _log.exception("%s failed", _name_of(hook))
 
     def wrap(self, ctx: Context, run: CallNext) -> CallNext:

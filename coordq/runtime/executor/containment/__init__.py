@@ -1,0 +1,1 @@
+"""Keeps what a handler does to its process away from the worker and from other tasks."""
