@@ -70,7 +70,8 @@ class AsyncFakeServerConnection:
         fake_server = get_server(name)
         import fakeredis
 
-        self._client = fakeredis.FakeAsyncRedis(server=fake_server, protocol=2)
+        # With a timeout redis-py uses asyncio.wait_for, which loses a cancel on Python 3.11.
+        self._client = fakeredis.FakeAsyncRedis(server=fake_server, protocol=2, socket_timeout=None)
         self._client.response_callbacks.clear()
         self._sent: list[list[bytes]] = []
 
