@@ -12,6 +12,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from coordq.errors import InvalidInput
+from coordq.json_fields import read_json
 from coordq.number_validation import is_number
 
 MESSAGE_MAX: Final = 500
@@ -111,6 +112,15 @@ def read_progress(facts: Mapping[str, Any] | None) -> Progress | None:
         tuple(map(str, blockers)) if isinstance(blockers, list) else (),
         remaining if _is_number(remaining) else None,
     )
+
+
+def parse_progress(text: bytes | None) -> Progress | None:
+    """Parse the JSON that Redis keeps. Invalid text counts as not reported."""
+    try:
+        facts = read_json(text or b"null")
+    except ValueError:
+        return None
+    return read_progress(facts) if isinstance(facts, dict) else None
 
 
 def _is_number(value: object) -> bool:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.completion_waiter import AsyncCompletionWaiter
 from coordq.client.async_api.concurrency import per_loop
-from coordq.client.operations import flow_lookup, flows
+from coordq.client.async_api.progress_poller import AsyncProgressPoller
+from coordq.client.operations import flow_lookup, flows, follow
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import WaitTimeout
@@ -42,6 +44,10 @@ class AsyncFlowHandle:
         """
         return await self._flows.result(self.id, timeout=timeout)
 
+    def follow(self, timeout: float | None = None) -> AsyncIterator[FlowProgress]:
+        """Yields the progress after each change until the end, as `client.flows.follow` does."""
+        return self._flows.follow(self.id, timeout=timeout)
+
     async def get(self) -> FlowView:
         """Returns the flow as it is now, with its tasks. Raises FlowNotFound."""
         return await self._flows.get(self.id)
@@ -68,6 +74,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, flows.FLOWS))
+        self._poller = AsyncProgressPoller(engine, follow.FLOWS, flows.FLOWS.too_late)
 
     async def run(
         self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
@@ -123,6 +130,20 @@ class AsyncFlowsAPI(AsyncAPIBase):
 
         view = flow_lookup.get(flow_id, steps=True)
         return await self._run(read_flow_progress(self._namespace, view))
+
+    def follow(self, flow_id: str, *, timeout: float | None = None) -> AsyncIterator[FlowProgress]:
+        """Yields the `progress` of a flow now, and whenever a step's state or progress has changed.
+
+        In the last one the flow has ended. All flows that a client follows are read on one
+        connection per shard, each once for all its followers, up to five times a second; less often
+        when they are many or large. What happens between two reads is skipped.
+
+        timeout: seconds for the whole stream, checked after each read. None: without limit.
+
+        Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        """
+        flow_lookup.check_id(flow_id)
+        return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))
 
     async def graph(self, flow: str | Flow | FlowPlan, *, format: str = "text") -> str:  # noqa: A002
         """Draws a flow: one that runs, by its id, or one that is not run yet.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Generic, TypeVar
 from uuid import uuid4
@@ -14,8 +14,9 @@ from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.batcher import AsyncBatcher
 from coordq.client.async_api.completion_waiter import AsyncCompletionWaiter
 from coordq.client.async_api.concurrency import per_loop
+from coordq.client.async_api.progress_poller import AsyncProgressPoller
 from coordq.client.completion import TASKS
-from coordq.client.operations import approvals, dependencies, explain, tasks
+from coordq.client.operations import approvals, dependencies, explain, follow, tasks
 from coordq.client.result import result_of
 from coordq.client.task_builder import Item, TaskBuilder
 from coordq.engine.async_engine import AsyncEngine
@@ -47,6 +48,10 @@ class AsyncTaskHandle(Generic[R]):
         """
         return await self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
+    def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
+        """Yields the task after each change until the end, as `client.tasks.follow` does."""
+        return self._tasks.follow(self.id, timeout=timeout)
+
     async def get(self) -> Task:
         """Returns the task as it is now. Raises TaskNotFound."""
         return await self._tasks.get(self.id)
@@ -67,6 +72,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: AsyncBatcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
+        self._poller = AsyncProgressPoller(engine, follow.TASKS, TASKS.too_late)
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -197,6 +203,20 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def progress(self, task_id: str) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
         return (await self.get(task_id)).progress
+
+    def follow(self, task_id: str, *, timeout: float | None = None) -> AsyncIterator[Task]:
+        """Yields a task now, and whenever its state, attempt or progress has changed.
+
+        The last one has ended, and has its `result` or `error`. All tasks that a client follows are
+        read together, on one connection per shard, up to five times a second; what happens between
+        two reads is skipped. Large arguments and the position in the queue are not read.
+
+        timeout: seconds for the whole stream, checked after each read. None: without limit.
+
+        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        """
+        queries.check_task_id(task_id)
+        return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
 
     # -- change --------------------------------------------------------------------------------
 

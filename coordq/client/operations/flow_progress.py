@@ -6,8 +6,7 @@ from coordq import clock
 from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import keys
 from coordq.ids import shard_of
-from coordq.json_fields import read_json
-from coordq.progress import Progress, read_progress
+from coordq.progress import Progress, parse_progress
 from coordq.work.flow.status.critical_path import read_durations
 from coordq.work.flow.status.progress import ACTIVE_STATES, FlowProgress, compute_progress
 from coordq.work.flow.status.view import FlowView
@@ -24,18 +23,12 @@ def read_flow_progress(namespace: str, seen: Operation[FlowView]) -> Operation[F
     for ids in chunks([step.id for step in view.steps if step.state in ACTIVE_STATES]):
         names = (keys.progress(root, task_id) for task_id in ids)
         texts: list[bytes | None] = yield RedisCommand(shard, ("MGET", *names))
-        reported |= {task_id: _read(text) for task_id, text in zip(ids, texts, strict=True)}
+        reported |= {
+            task_id: parse_progress(text) for task_id, text in zip(ids, texts, strict=True)
+        }
     return compute_progress(
         view,
         durations_ms=read_durations(dict(pairs)),
         progress=reported,
         now_ms=clock.redis_now_ms(),
     )
-
-
-def _read(text: bytes | None) -> Progress | None:
-    try:
-        facts = read_json(text or b"null")
-    except ValueError:
-        return None
-    return read_progress(facts) if isinstance(facts, dict) else None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import threading
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -9,6 +11,9 @@ from typing import Generic, Protocol, TypeVar
 
 R = TypeVar("R")
 sleep = time.sleep
+Lock = threading.Lock
+lock_scope = os.getpid
+"""Returns what a lock belongs to: in a forked process nobody would release it."""
 
 
 class ClosableProtocol(Protocol):

@@ -4,13 +4,15 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from coordq.client import arguments
-from coordq.client.operations import flow_lookup, flows
+from coordq.client.operations import flow_lookup, flows, follow
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.completion_waiter import CompletionWaiter
 from coordq.client.sync_api.concurrency import per_loop
+from coordq.client.sync_api.progress_poller import ProgressPoller
 from coordq.clock import monotonic
 from coordq.engine.sync_engine import Engine
 from coordq.errors import WaitTimeout
@@ -43,6 +45,10 @@ class FlowHandle:
         """
         return self._flows.result(self.id, timeout=timeout)
 
+    def follow(self, timeout: float | None = None) -> Iterator[FlowProgress]:
+        """Yields the progress after each change until the end, as `client.flows.follow` does."""
+        return self._flows.follow(self.id, timeout=timeout)
+
     def get(self) -> FlowView:
         """Returns the flow as it is now, with its tasks. Raises FlowNotFound."""
         return self._flows.get(self.id)
@@ -69,6 +75,7 @@ class FlowsAPI(APIBase):
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
         self._completions = per_loop(lambda: CompletionWaiter(engine, flows.FLOWS))
+        self._poller = ProgressPoller(engine, follow.FLOWS, flows.FLOWS.too_late)
 
     def run(
         self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
@@ -122,6 +129,20 @@ class FlowsAPI(APIBase):
 
         view = flow_lookup.get(flow_id, steps=True)
         return self._run(read_flow_progress(self._namespace, view))
+
+    def follow(self, flow_id: str, *, timeout: float | None = None) -> Iterator[FlowProgress]:
+        """Yields the `progress` of a flow now, and whenever a step's state or progress has changed.
+
+        In the last one the flow has ended. All flows that a client follows are read on one
+        connection per shard, each once for all its followers, up to five times a second; less often
+        when they are many or large. What happens between two reads is skipped.
+
+        timeout: seconds for the whole stream, checked after each read. None: without limit.
+
+        Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        """
+        flow_lookup.check_id(flow_id)
+        return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))
 
     def graph(self, flow: str | Flow | FlowPlan, *, format: str = "text") -> str:  # noqa: A002
         """Draws a flow: one that runs, by its id, or one that is not run yet.

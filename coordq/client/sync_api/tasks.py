@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, Generic, TypeVar
 from uuid import uuid4
@@ -12,12 +12,13 @@ from uuid import uuid4
 from coordq.blocking_waits import check_may_wait
 from coordq.client import arguments
 from coordq.client.completion import TASKS
-from coordq.client.operations import approvals, dependencies, explain, tasks
+from coordq.client.operations import approvals, dependencies, explain, follow, tasks
 from coordq.client.result import result_of
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.batcher import Batcher
 from coordq.client.sync_api.completion_waiter import CompletionWaiter
 from coordq.client.sync_api.concurrency import per_loop
+from coordq.client.sync_api.progress_poller import ProgressPoller
 from coordq.client.task_builder import Item, TaskBuilder
 from coordq.engine.sync_engine import Engine
 from coordq.number_validation import whole
@@ -48,6 +49,10 @@ class TaskHandle(Generic[R]):
         """
         return self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
+    def follow(self, timeout: float | None = None) -> Iterator[Task]:
+        """Yields the task after each change until the end, as `client.tasks.follow` does."""
+        return self._tasks.follow(self.id, timeout=timeout)
+
     def get(self) -> Task:
         """Returns the task as it is now. Raises TaskNotFound."""
         return self._tasks.get(self.id)
@@ -68,6 +73,7 @@ class TasksAPI(APIBase):
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: Batcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
+        self._poller = ProgressPoller(engine, follow.TASKS, TASKS.too_late)
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -196,6 +202,20 @@ class TasksAPI(APIBase):
     def progress(self, task_id: str) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
         return (self.get(task_id)).progress
+
+    def follow(self, task_id: str, *, timeout: float | None = None) -> Iterator[Task]:
+        """Yields a task now, and whenever its state, attempt or progress has changed.
+
+        The last one has ended, and has its `result` or `error`. All tasks that a client follows are
+        read together, on one connection per shard, up to five times a second; what happens between
+        two reads is skipped. Large arguments and the position in the queue are not read.
+
+        timeout: seconds for the whole stream, checked after each read. None: without limit.
+
+        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        """
+        queries.check_task_id(task_id)
+        return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
 
     # -- change --------------------------------------------------------------------------------
 

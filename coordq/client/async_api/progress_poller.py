@@ -1,0 +1,103 @@
+"""Follows tasks or flows: one poll serves all followers of a client.
+
+There is no background task. Each follower adds its id to the next poll, and the first one runs that
+poll for all. So a follower that is slow or gone costs nothing, and nothing piles up for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import Final, Generic, TypeVar
+from weakref import WeakValueDictionary
+
+from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.async_api.concurrency import Lock, lock_scope, sleep
+from coordq.client.operations.follow import FollowKind
+from coordq.clock import monotonic
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, WaitTimeout
+
+T = TypeVar("T")
+PAUSE_MIN_S: Final = 0.2
+"""Workers send progress no more often."""
+PAUSE_MAX_S: Final = 5.0
+PAUSE_FACTOR: Final = 4
+"""The pause is so many times as long as the poll before it: large flows are read less often."""
+
+
+class AsyncPoll(Generic[T]):
+    """The ids that are read together, and what was found."""
+
+    def __init__(self) -> None:
+        self.lock = Lock()
+        self.ids: set[str] = set()
+        self.found: dict[str, T | CoordqError] | None = None
+
+
+class AsyncPollSequence(Generic[T]):
+    """Polls that run one after the other, and therefore need one connection."""
+
+    def __init__(self) -> None:
+        self.lock = Lock()
+        self.next = AsyncPoll[T]()
+        self.next_at = 0.0
+
+
+class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
+    """Follows the tasks of a client, or its flows."""
+
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        kind: FollowKind[T],
+        too_late: Callable[[str, float], WaitTimeout],
+    ) -> None:
+        super().__init__(engine)
+        self._kind = kind
+        self._too_late = too_late
+        self._sequences = WeakValueDictionary[object, AsyncPollSequence[T]]()
+
+    async def follow(self, subject: str, timeout: float | None) -> AsyncIterator[T]:
+        """Yields a snapshot now and after each change, until the task or flow has ended."""
+        polls = self._sequences.setdefault(lock_scope(), AsyncPollSequence())
+        began = monotonic()
+        last: object = None
+        while True:
+            snapshot = await self._read(polls, subject)
+            late = timeout is not None and monotonic() - began >= timeout
+            if (compared := self._kind.compared(snapshot)) != last:
+                last = compared
+                yield snapshot
+            if self._kind.ended(snapshot):
+                return
+            if late:
+                raise self._too_late(subject, timeout or 0)
+
+    async def _read(self, polls: AsyncPollSequence[T], subject: str) -> T:
+        found = None
+        while found is None:  # a thread may add its id just after the poll has begun
+            poll = polls.next
+            poll.ids.add(subject)
+            async with poll.lock:
+                if poll.found is None:  # also when the follower that ran it was cancelled
+                    poll.found = await self._poll(polls, poll)
+                found = poll.found.get(subject)
+        if isinstance(found, CoordqError):
+            raise found.with_traceback(None)
+        return found
+
+    async def _poll(
+        self, polls: AsyncPollSequence[T], poll: AsyncPoll[T]
+    ) -> dict[str, T | CoordqError]:
+        async with polls.lock:
+            await sleep(max(0.0, polls.next_at - monotonic()))
+            if polls.next is poll:
+                polls.next = AsyncPoll()
+            ids, began = list(poll.ids), monotonic()
+            try:
+                found = await self._run(self._kind.read(self._namespace, ids))
+            except CoordqError as error:
+                return dict.fromkeys(ids, error)
+            now = monotonic()
+            polls.next_at = now + min(max((now - began) * PAUSE_FACTOR, PAUSE_MIN_S), PAUSE_MAX_S)
+            return found
