@@ -1,6 +1,7 @@
 """coordq: a Redis-backed work queue and coordination plane for fleets of agents.
 
-The names below are all there is to import; each is loaded when it is first used.
+The names below are all that an application imports; each is loaded when it is first used. Its tests
+also use `coordq.testing`.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from coordq.work.handlers.control_exceptions import Retry as Retry
     from coordq.work.handlers.control_exceptions import Snooze as Snooze
     from coordq.work.handlers.control_exceptions import Suspended as Suspended
+    from coordq.work.handlers.injection import INJECTED as INJECTED
     from coordq.work.handlers.injection import Depends as Depends
     from coordq.work.handlers.middleware import Middleware as Middleware
     from coordq.work.options import TaskOptions as TaskOptions
@@ -82,6 +84,7 @@ _MODULE_OF = {
     "Flow": "coordq.work.flow.flow",
     "FlowHandle": "coordq.client.sync_api.flows",
     "ConsumerGroup": "coordq.bus.consumer_group",
+    "INJECTED": "coordq.work.handlers.injection",
     "Message": "coordq.bus.message",
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.options",

@@ -394,11 +394,15 @@ class ChildMain:
         self._parent.send({"event": "bye"})
         await self._parent.flush()
         if stuck:
-            exit_now(int(self._failed))  # handlers in threads would keep the process alive
+            self._exit_process()
         await self._executor.close()
         await self._clients.close()
         await self._engine.close()
         return int(self._failed)
+
+    def _exit_process(self) -> None:
+        """Exit at once: handlers that did not stop would keep the process alive."""
+        exit_now(int(self._failed))
 
 
 def _task_queues(agents: list[Agent]) -> list[str]:

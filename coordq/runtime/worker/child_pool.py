@@ -11,7 +11,7 @@ import asyncio
 import logging
 import random
 import signal
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from operator import add
 from typing import Any, Final
@@ -44,6 +44,9 @@ EARLY_DEATHS_MAX: Final = 4
 """A worker that has never served gives up after so many early deaths in a row."""
 
 _log = logging.getLogger("coordq.worker")
+
+SpawnChild = Callable[..., Awaitable[ChildProcess]]
+"""Starts a child as `ChildProcess.spawn` does; `coordq.testing` starts a thread instead."""
 
 
 @dataclass(slots=True)
@@ -85,7 +88,9 @@ class ChildPool:
         on_message: Callable[[ChildProcess, Message], None],
         on_change: Callable[[], None],
         on_failure: Callable[[BaseException], None] | None = None,
+        spawn: SpawnChild = ChildProcess.spawn,
     ) -> None:
+        self._spawn_child = spawn
         self._settings = settings
         self._worker = worker
         self._engine = engine
@@ -125,7 +130,7 @@ class ChildPool:
         )
         for shard, moment_ns in enumerate(self._confirmed):
             claim_table.confirm(shard, moment_ns)
-        child = await ChildProcess.spawn(
+        child = await self._spawn_child(
             self._settings,
             worker=self._worker,
             index=index,

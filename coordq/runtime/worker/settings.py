@@ -75,9 +75,9 @@ class WorkerSettings:
         if self.lease_s == 0:
             object.__setattr__(self, "lease_s", self.beat_s * LEASE_BEATS)
 
-    def check(self) -> None:
+    def check(self, *, needs_targets: bool = True) -> None:
         """Raise InvalidOption or InvalidName for invalid settings."""
-        if not self.targets:
+        if needs_targets and not self.targets:
             raise InvalidOption(
                 "Nothing to run: name a file, a folder or a module.", option="targets"
             )

@@ -25,7 +25,7 @@ from coordq.runtime.health_server import HealthServer
 from coordq.runtime.worker import agent_counters, reload, remote_commands
 from coordq.runtime.worker.agent_registrar import AgentRegistrar
 from coordq.runtime.worker.burst import Burst
-from coordq.runtime.worker.child_pool import ChildPool
+from coordq.runtime.worker.child_pool import ChildPool, SpawnChild
 from coordq.runtime.worker.child_process import ChildPhase, ChildProcess
 from coordq.runtime.worker.heartbeat import Heartbeat
 from coordq.runtime.worker.ipc import Message
@@ -46,7 +46,10 @@ _log = logging.getLogger("coordq.worker")
 class Worker:
     """One worker, from its first heartbeat to its exit code."""
 
-    def __init__(self, settings: WorkerSettings, *, name: str) -> None:
+    def __init__(
+        self, settings: WorkerSettings, *, name: str, spawn: SpawnChild = ChildProcess.spawn
+    ) -> None:
+        self._spawn = spawn
         self._settings = settings
         self._name = name
         self._host = socket.gethostname()
@@ -87,6 +90,7 @@ class Worker:
             engine=self._engine,
             on_message=self._on_message,
             on_change=self._on_change,
+            spawn=self._spawn,
             on_failure=self._on_failure,
         )
         self._heartbeat = Heartbeat(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 from coordq import clock
 from coordq.errors import CoordqError
@@ -18,6 +18,15 @@ from coordq.work.handlers.durable_context import ClaimLike, ContextBackendProtoc
 from coordq.work.handlers.messaging_context import MessagingContext
 from coordq.work.handlers.persona import Persona
 from coordq.work.spec import MAX_ATTEMPTS
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    from coordq.client.async_api.client import AsyncClient
+
+    ClientT = typing_extensions.TypeVar("ClientT", default=AsyncClient)
+else:  # a default needs Python 3.13, and only type checkers read it
+    ClientT = TypeVar("ClientT")
 
 LINE_MAX: Final = 8_192
 _NO_HEADERS: Final[Mapping[str, str]] = {}
@@ -50,8 +59,11 @@ ClientProvider = Callable[[bool], Any]
 """Returns an async client for True, and a sync one for False."""
 
 
-class Context(DurableContext, MessagingContext):
+class Context(DurableContext, MessagingContext, Generic[ClientT]):
     """One run of one task, as its handler sees it.
+
+    For type checkers `ctx.client` is an AsyncClient. A sync handler that uses it declares
+    `ctx: Context[Client]`.
 
     `deadline` is the time at which the run is stopped, in seconds of `time.monotonic()`; None: it
     has no time limit.
@@ -153,7 +165,7 @@ class Context(DurableContext, MessagingContext):
         return datetime.fromtimestamp(ms / 1000, UTC) if ms else None
 
     @property
-    def tasks(self) -> tuple[Context, ...]:
+    def tasks(self) -> tuple[Context[ClientT], ...]:
         """The contexts of all tasks of this call, in the order of the arguments.
 
         There are several in a batch. There, `progress` and `log` report for all of them; those of a
@@ -162,14 +174,15 @@ class Context(DurableContext, MessagingContext):
         return self._tasks or (self,)
 
     @property
-    def client(self) -> Any:
+    def client(self) -> ClientT:
         """A client of the worker's namespace: async in an async handler, sync in a sync one.
 
         All runs of the process share it: do not close it.
         """
         if self._client is None:
             self._client = self._provider(self._asynchronous)
-        return self._client
+        client: ClientT = self._client
+        return client
 
     @property
     def cancelled(self) -> bool:
@@ -232,11 +245,14 @@ class Context(DurableContext, MessagingContext):
         if self._reporter is not None and not self._over:
             self._reporter.log(self._claim, str(text)[:LINE_MAX])
 
+    def on_direct_call(self, handler: Any) -> None:
+        """Called when a task gets this context as a plain function. For FakeContext."""
+
     def stop(self) -> None:
         """Tell the handler to stop. For the executor."""
         self._cancelled = True
 
-    def set_batch(self, tasks: tuple[Context, ...]) -> None:
+    def set_batch(self, tasks: tuple[Context[ClientT], ...]) -> None:
         """Make this the context of a batch. For the executor."""
         self._tasks = tasks
 

@@ -18,12 +18,12 @@ class TaskDecorator(Protocol):
 
     @overload
     def __call__(
-        self, fn: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /
+        self, fn: Callable[Concatenate[Context[Any], P], Coroutine[Any, Any, R]], /
     ) -> TaskFunction[P, R]: ...
     @overload
     def __call__(self, fn: Callable[P, Coroutine[Any, Any, R]], /) -> TaskFunction[P, R]: ...
     @overload
-    def __call__(self, fn: Callable[Concatenate[Context, P], R], /) -> TaskFunction[P, R]: ...
+    def __call__(self, fn: Callable[Concatenate[Context[Any], P], R], /) -> TaskFunction[P, R]: ...
     @overload
     def __call__(self, fn: Callable[P, R], /) -> TaskFunction[P, R]: ...
 
@@ -33,7 +33,7 @@ class BatchDecorator(Protocol):
 
     @overload
     def __call__(
-        self, fn: Callable[[Context, list[A]], Coroutine[Any, Any, None]], /
+        self, fn: Callable[[Context[Any], list[A]], Coroutine[Any, Any, None]], /
     ) -> TaskFunction[[A], None]: ...
     @overload
     def __call__(
@@ -41,19 +41,21 @@ class BatchDecorator(Protocol):
     ) -> TaskFunction[[A], None]: ...
     @overload
     def __call__(
-        self, fn: Callable[[Context, list[A]], Coroutine[Any, Any, list[R] | None]], /
+        self, fn: Callable[[Context[Any], list[A]], Coroutine[Any, Any, list[R] | None]], /
     ) -> TaskFunction[[A], R]: ...
     @overload
     def __call__(
         self, fn: Callable[[list[A]], Coroutine[Any, Any, list[R] | None]], /
     ) -> TaskFunction[[A], R]: ...
     @overload
-    def __call__(self, fn: Callable[[Context, list[A]], None], /) -> TaskFunction[[A], None]: ...
+    def __call__(
+        self, fn: Callable[[Context[Any], list[A]], None], /
+    ) -> TaskFunction[[A], None]: ...
     @overload
     def __call__(self, fn: Callable[[list[A]], None], /) -> TaskFunction[[A], None]: ...
     @overload
     def __call__(
-        self, fn: Callable[[Context, list[A]], list[R] | None], /
+        self, fn: Callable[[Context[Any], list[A]], list[R] | None], /
     ) -> TaskFunction[[A], R]: ...
     @overload
     def __call__(self, fn: Callable[[list[A]], list[R] | None], /) -> TaskFunction[[A], R]: ...

@@ -3,7 +3,7 @@
     async def database() -> AsyncIterator[Pool]: ...
 
     @agent.task
-    async def save(url: str, pool: Annotated[Pool, Depends(database, scope="worker")]) -> None: ...
+    async def save(url: str, pool: Annotated[Pool, Depends(database)] = INJECTED) -> None: ...
 
 A dependency is never sent: it is no argument, and a producer cannot pass it. With scope "task" it
 is opened before each run and closed after it, even if the run failed or was stopped. With scope
@@ -64,6 +64,22 @@ def Depends(provider: Callable[..., Any], *, scope: Scope = "task") -> Any:  # n
     return Dependency(provider, scope)
 
 
+class _Injected:
+    def __repr__(self) -> str:
+        return "INJECTED"
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"INJECTED has no attribute {name!r}: only a worker provides dependencies. When you"
+            " call a handler as a function, pass them as arguments."
+        )
+
+
+INJECTED: Final[Any] = _Injected()
+"""The default of a parameter `Annotated[X, Depends(f)]`. Type checkers do not look into Annotated;
+the default shows them that `enqueue` does not need this argument."""
+
+
 def function_name(fn: object) -> str:
     """The name of a function for messages."""
     return str(getattr(fn, "__qualname__", None) or repr(fn))
@@ -91,17 +107,29 @@ def resolve_hint(hint: Any, owner: Callable[..., Any], names: Mapping[str, Any])
 
 
 def find_dependency(hint: Any, default: Any) -> Dependency | None:
-    """The dependency that a parameter with this hint and default declares, or None."""
+    """The dependency that a parameter with this hint and default declares, or None.
+
+    Raises InvalidAgent if the default is INJECTED and the hint names no provider.
+    """
     if isinstance(default, Dependency):
         return default
-    if typing.get_origin(hint) is Annotated:
-        return next((part for part in hint.__metadata__ if isinstance(part, Dependency)), None)
-    return None
+    if type(hint).__name__ == "TypeAliasType":  # `type Database = Annotated[...]`
+        with contextlib.suppress(NameError):
+            hint = hint.__value__
+    parts = hint.__metadata__ if typing.get_origin(hint) is Annotated else ()
+    found = next((part for part in parts if isinstance(part, Dependency)), None)
+    if found is None and default is INJECTED:
+        raise InvalidAgent(
+            f"a parameter of type {function_name(hint)} has the default INJECTED, but no provider:"
+            " write its type as Annotated[..., Depends(provider)]."
+        )
+    return found
 
 
 def is_context(name: str, hint: Any) -> bool:
     """Whether a parameter receives the run's Context."""
-    return name == "ctx" or hint is Context or hint in ("Context", "coordq.Context")
+    base = hint.partition("[")[0] if isinstance(hint, str) else typing.get_origin(hint) or hint
+    return name == "ctx" or base is Context or base in ("Context", "coordq.Context")
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +269,7 @@ def _hint(
     try:
         return resolve_hint(hint, owner, names)
     except HintMissing:
-        if "Depends(" in str(hint):
+        if "Depends(" in str(hint) or parameter.default is INJECTED:
             raise
         return hint
 

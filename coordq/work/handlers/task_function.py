@@ -12,14 +12,16 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from coordq.errors import InvalidArguments
+from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import OutgoingTask
 
 if TYPE_CHECKING:
     from coordq.work.handlers.handler import Handler
+    from coordq.work.task import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -40,6 +42,7 @@ class RawHandle(_Raw, Protocol):
 
     def result(self, timeout: float | None = None) -> Any: ...
     def get(self) -> Any: ...
+    def follow(self, timeout: float | None = None) -> Iterator[Task]: ...
     def cancel(self, reason: str = ...) -> Any: ...
 
 
@@ -48,6 +51,7 @@ class RawAsyncHandle(_Raw, Protocol):
 
     async def result(self, timeout: float | None = None) -> Any: ...
     async def get(self) -> Any: ...
+    def follow(self, timeout: float | None = None) -> AsyncIterator[Task]: ...
     async def cancel(self, reason: str = ...) -> Any: ...
 
 
@@ -117,6 +121,10 @@ class TypedHandle(_Typed[RawHandle], Generic[R]):
         value: R = self._handler.load_result(self._raw.result(timeout))
         return value
 
+    def follow(self, timeout: float | None = None) -> Iterator[Task]:
+        """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
+        return self._raw.follow(timeout)
+
     def get(self) -> Any:
         """Read the task. Raises TaskNotFound."""
         return self._raw.get()
@@ -135,6 +143,10 @@ class AsyncTypedHandle(_Typed[RawAsyncHandle], Generic[R]):
         """Wait for the result, `timeout` seconds (None: for ever). Raises as TypedHandle.result."""
         value: R = self._handler.load_result(await self._raw.result(timeout))
         return value
+
+    def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
+        """Yield the task after each change until it has ended, as `client.tasks.follow` does."""
+        return self._raw.follow(timeout)
 
     async def get(self) -> Any:
         """Read the task. Raises TaskNotFound."""
@@ -267,7 +279,12 @@ class TaskFunction(Generic[P, R]):
         return task
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the plain function: no queue, no validation, no dependencies."""
+        """Call the plain function: no queue, no validation, no dependencies.
+
+        A test passes `coordq.testing.FakeContext()` as `ctx`, and dependencies as arguments.
+        """
+        if isinstance(ctx := args[0] if args else kwargs.get("ctx"), Context):
+            ctx.on_direct_call(self.handler)
         return self.handler.fn(*args, **kwargs)
 
     def __repr__(self) -> str:

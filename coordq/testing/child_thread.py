@@ -1,0 +1,84 @@
+"""A worker's child as a thread: the same code, messages and claim table as in a child process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import threading
+from concurrent.futures import Future, InvalidStateError
+from contextlib import closing, suppress
+from typing import Any
+
+from coordq.runtime.executor.child_main import ChildMain
+from coordq.runtime.worker.child_process import ChildProcess
+from coordq.runtime.worker.ipc import IPCConnection
+from coordq.runtime.worker.settings import WorkerSettings
+from coordq.runtime.worker.shared_claim_table import SharedClaimTable
+from coordq.work.handlers.agent import Agent
+
+
+class ChildThread(ChildProcess):
+    """A child that runs in a thread, as its parent sees it."""
+
+    _exit_code: Future[int]
+
+    @classmethod
+    async def start(
+        cls, agents: list[Agent], settings: WorkerSettings, **identity: Any
+    ) -> ChildProcess:
+        """Start a thread for agents that are loaded already; otherwise like `spawn`."""
+        child = cls(**identity)
+        child._exit_code = Future()
+        ours, theirs = socket.socketpair()
+        child._ipc = await IPCConnection.open(ours)
+        table = SharedClaimTable.attach(os.dup(child.claim_table.fd))
+
+        def run() -> None:
+            code = 1
+            try:
+                with closing(table), theirs:
+                    main = _ThreadMain(settings, name=child.name, claim_table=table, agents=agents)
+                    code = asyncio.run(main.run(theirs))
+            finally:
+                child._exited(code)
+
+        threading.Thread(target=run, name=f"coordq:{child.name}", daemon=True).start()
+        return child
+
+    def _exited(self, code: int) -> None:
+        with suppress(InvalidStateError):  # it was given up before
+            self._exit_code.set_result(code)
+
+    @property
+    def pid(self) -> int:
+        """The id of this process."""
+        return os.getpid()
+
+    def signal(self, number: int) -> None:
+        """On KILL give the thread up: it ends when it notices that its socket is closed."""
+        if number == signal.SIGKILL:
+            self._exited(-number)
+
+    async def wait(self) -> int:
+        """Wait until the thread has ended or was given up; returns the exit code."""
+        return await asyncio.wrap_future(self._exit_code)
+
+
+class _ThreadMain(ChildMain):
+    """A child that leaves the signals and the end of its process to the test."""
+
+    async def run(self, sock: socket.socket) -> int:
+        try:
+            return await super().run(sock)
+        finally:  # what the end of a process would close
+            self._parent.close()
+            if hasattr(self, "_engine"):
+                await self._engine.close()
+
+    def _watch_signals(self) -> None:
+        pass
+
+    def _exit_process(self) -> None:
+        pass

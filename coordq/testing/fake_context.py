@@ -1,0 +1,182 @@
+"""A context for calling handlers in unit tests, without a worker and without Redis."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from coordq.errors import CoordqError, NoDurableContext
+from coordq.ids import child_id, new_id
+from coordq.progress import Progress
+from coordq.work.claim import Claim
+from coordq.work.flow.result_refs import ParentOutcome
+from coordq.work.handlers.context import Context
+from coordq.work.handlers.control_exceptions import Suspended
+from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.handler import Handler
+from coordq.work.handlers.wait_state import SavedState
+from coordq.work.spec import TaskSpec
+
+T = TypeVar("T")
+_NOT_GIVEN: Final = object()
+
+
+class FakeContext(Context[Any]):
+    """The `ctx` of a handler that a test calls: `assert resize(FakeContext(), "a.png") == 3`.
+
+    It records what the handler reports, spawns and publishes. `ctx.sleep` returns at once, and a
+    wait whose answer is not given raises coordq.Suspended. Use a new one for each call.
+
+    attempt, headers: what the handler reads under these names.
+    state: the checkpoint of an earlier run.
+    approval: what `wait_approval` returns; an exception is raised instead.
+    signals: the same for `wait_signal`, by the signal's name.
+    results: what `wait_for` returns for spawned tasks, by their key or else their name; an
+        exception makes the task a failed one.
+    client: `ctx.client`, such as `coordq.connect("fake://")`. Without it that raises CoordqError.
+    """
+
+    def __init__(
+        self,
+        *,
+        attempt: int = 1,
+        headers: Mapping[str, str] | None = None,
+        state: Any = None,
+        approval: Any = _NOT_GIVEN,
+        signals: Mapping[str, Any] | None = None,
+        results: Mapping[str, Any] | None = None,
+        client: Any = None,
+    ) -> None:
+        task_id, recorder = new_id(0), _Recorder(results or {})
+        self._first_claim = Claim(
+            id=task_id,
+            fence=attempt,
+            version=attempt,
+            attempt=attempt,
+            crashes=0,
+            spec=TaskSpec("default", "test", headers=dict(headers or {})),
+            args=b"{}",
+            key=f"{task_id}|{attempt}",
+            saved_state=SavedState(state),
+        )
+        super().__init__(
+            self._first_claim, reporter=recorder, backend=recorder, client_provider=_no_client
+        )
+        self._client = client
+        self._handler: Handler | None = None
+        self._approval = approval
+        self._signals = signals or {}
+        self.reports: list[Progress] = recorder.reports
+        """Each call of `progress`."""
+        self.logs: list[str] = recorder.logs
+        """Each line of `log`."""
+        self.spawned: list[tuple[str, dict[str, Any]]] = recorder.spawned
+        """Name and arguments of each `spawn`."""
+        self.published: list[tuple[str, Any]] = []
+        """Topic and body of each `publish`; the topic of `send` is `@<agent>`."""
+
+    def on_direct_call(self, handler: Handler) -> None:
+        """Take name, queue, agent and attempts from the first task that gets this context."""
+        if self._handler is not None:
+            return
+        self._handler = handler
+        spec = replace(self._first_claim.spec, name=handler.name, queue=handler.options.queue)
+        self._claim = replace(self._first_claim, spec=spec)
+        self.agent, self.persona = handler.agent.name, handler.agent.metadata.persona
+        self.max_attempts = handler.options.max_attempts or self.max_attempts
+
+    def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
+        """Add the message to `published`; nothing is sent."""
+        self._envelope(options)
+
+        async def record(_: object) -> None:
+            self.published.append((topic, body))
+
+        return self._run_on_backend("publish", record)
+
+    def _wait_until(self, wait: Suspended) -> Any:
+        signal = self._signals.get(wait.name, _NOT_GIVEN)
+        given = {"time": None, "approval": self._approval, "signal": signal}[wait.kind]
+        if given is _NOT_GIVEN:
+            return super()._wait_until(wait)
+
+        async def answer(_: object) -> Any:
+            if isinstance(given, Exception):
+                raise given
+            return given
+
+        return self._run_on_backend(wait.kind, answer)
+
+    def _run_on_backend(self, method: str, work: Any) -> Any:
+        # A listener is a plain function, so only its caller shows whether it is async.
+        self._asynchronous = self._handler.is_async if self._handler else _on_event_loop()
+        return super()._run_on_backend(method, work)
+
+
+class _Recorder:
+    """The reporter and the backend of a FakeContext."""
+
+    def __init__(self, results: Mapping[str, Any]) -> None:
+        self._results = results
+        self._results_by_id: dict[str, Any] = dict(results)
+        self.reports: list[Progress] = []
+        self.logs: list[str] = []
+        self.spawned: list[tuple[str, dict[str, Any]]] = []
+
+    def progress(self, claim: Any, progress: Progress, /) -> None:
+        self.reports.append(progress)
+
+    def log(self, claim: Any, line: str, /) -> None:
+        self.logs.append(line)
+
+    async def checkpoint(self, claim: Any, body: bytes, /) -> None:
+        """Do nothing: the context keeps its state itself."""
+
+    async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
+        name, args = child.task, dict(child.args or {})
+        if not isinstance(name, str):
+            name, args, _ = name.flow_item(args)
+        self.spawned.append((name, args))
+        task_id, results = child_id(claim.id, child.key), self._results
+        self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
+        return task_id
+
+    async def add_tasks(self, claim: Any, steps: Sequence[Any], edges: Sequence[Any], /) -> None:
+        raise NoDurableContext("A FakeContext has no flow: use a worker.", what="add_tasks")
+
+    async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
+        return {one: (one, _outcome(self._results_by_id.get(one, _NOT_GIVEN))) for one in ids}
+
+    def run_blocking(self, work: Coroutine[Any, Any, T], /) -> T:
+        """Run a coroutine without an event loop; none of this class ever waits."""
+        try:
+            work.send(None)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        raise AssertionError("a coroutine of FakeContext has waited")
+
+
+def _outcome(given: Any) -> ParentOutcome:
+    if given is _NOT_GIVEN:
+        return ParentOutcome("ready")
+    if isinstance(given, Exception):
+        return ParentOutcome("failed", error={"type": type(given).__name__, "message": str(given)})
+    return ParentOutcome("succeeded", given)
+
+
+def _on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _no_client(_: object, /) -> Any:
+    raise CoordqError(
+        "This FakeContext has no client: pass one, as in "
+        'FakeContext(client=coordq.connect("fake://")). An async handler needs an async client.'
+    )

@@ -1,0 +1,162 @@
+"""A real worker in threads of the calling process."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final, Self
+
+from coordq.client import arguments
+from coordq.client.async_client import AsyncClient
+from coordq.client.client import Client
+from coordq.errors import InvalidAgent, InvalidOption, WaitTimeout
+from coordq.runtime.worker.child_process import ChildProcess
+from coordq.runtime.worker.ipc import Message
+from coordq.runtime.worker.settings import WorkerSettings, unique_name
+from coordq.runtime.worker.shutdown import ShutdownStage
+from coordq.runtime.worker.worker import Worker
+from coordq.testing.child_thread import ChildThread
+from coordq.work.handlers.agent import Agent
+
+LEASE_S: Final = 3600.0
+"""Long enough for a stop in the debugger."""
+
+
+class InProcessWorker:
+    """Runs tasks, flows and listeners while a `with` or `async with` block lasts.
+
+    It is the code of `coordq worker` with one child, in threads: handlers see what the test has
+    patched, and `fake://` works. Async handlers run on an event loop of the worker, not on the
+    test's. It changes neither signal handlers nor logging, and fires no schedules. A handler that
+    blocks for ever cannot be killed; its task is given back and its thread left behind.
+
+    client: the worker uses the same Redis and namespace, with connections of its own.
+    queues: in this order. Default: `default` and the queues that the tasks name.
+    concurrency: how many tasks run at once.
+    drain_timeout: seconds for which running tasks may go on when the block ends.
+
+    Raises InvalidOption; on entering InvalidAgent and the errors of `coordq.connect`.
+    """
+
+    def __init__(
+        self,
+        client: Client | AsyncClient,
+        /,
+        *agents: Agent,
+        queues: Sequence[str] = (),
+        concurrency: int = 16,
+        drain_timeout: float = 5.0,
+    ) -> None:
+        _check_arguments(client, agents)
+        self._agents = list(dict.fromkeys(agents))
+        self._settings = WorkerSettings(
+            targets=(),
+            url=client.engine.address.url,
+            namespace=client.namespace,
+            queues=tuple((one, 1) for one in ([queues] if isinstance(queues, str) else queues)),
+            concurrency=concurrency,
+            drain_timeout_s=drain_timeout,
+            lease_s=LEASE_S,
+            stall_after_s=LEASE_S,
+        )
+        self._settings.check(needs_targets=False)
+
+    def __enter__(self) -> Self:
+        self._thread = _WorkerThread(self._settings, self._agents)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._thread.stop(ShutdownStage.DRAINING)
+
+    async def __aenter__(self) -> Self:
+        return await asyncio.to_thread(self.__enter__)
+
+    async def __aexit__(self, *_: object) -> None:
+        await asyncio.to_thread(self.__exit__)
+
+
+def run_burst(
+    client: Client | AsyncClient,
+    /,
+    *agents: Agent,
+    queues: Sequence[str] = (),
+    concurrency: int = 16,
+    timeout: float | None = 60.0,
+) -> None:
+    """Runs an InProcessWorker until no task is ready or running, like `coordq worker --burst`.
+
+    It blocks, also with an async client. Tasks that are suspended or scheduled for later are left,
+    retries among them. The error of a handler is not raised here, but by its task's `result`.
+
+    timeout: seconds after which the worker is stopped. None: without limit.
+
+    Raises WaitTimeout, and the errors of InProcessWorker.
+    """
+    limit = arguments.timeout("timeout", timeout)
+    like = InProcessWorker(client, *agents, queues=queues, concurrency=concurrency)
+    thread = _WorkerThread(replace(like._settings, burst=True), like._agents)  # noqa: SLF001 - ours
+    thread.start()
+    try:
+        if wait([thread.ended], limit).not_done:
+            raise WaitTimeout(
+                f"The worker still had tasks after {limit:g} s and was stopped. Look at"
+                " client.tasks.list(), or pass a longer timeout=."
+            )
+    finally:
+        thread.stop(ShutdownStage.STOPPING)
+
+
+def _check_arguments(client: object, agents: Sequence[object]) -> None:
+    has_agents = agents and all(isinstance(one, Agent) for one in agents)
+    if not (isinstance(client, Client | AsyncClient) and has_agents):
+        given = ", ".join(type(one).__name__ for one in (client, *agents))
+        raise InvalidOption(f"A worker takes a client and one or more agents, not ({given}).")
+
+
+class _WorkerThread(Worker):
+    """A worker's parent in a thread. `start` and `stop` are called from another one."""
+
+    def __init__(self, settings: WorkerSettings, agents: list[Agent]) -> None:
+        name = unique_name("test", default="test")
+        super().__init__(settings, name=name, spawn=partial(ChildThread.start, agents))
+        self._thread = threading.Thread(target=self._main, name=f"coordq:{name}", daemon=True)
+        self._serving: Future[asyncio.AbstractEventLoop] = Future()
+        self.ended: Future[int] = Future()
+
+    def start(self) -> None:
+        """Start the thread, and wait until the child serves."""
+        self._thread.start()
+        either: list[Future[Any]] = [self._serving, self.ended]
+        wait(either, return_when=FIRST_COMPLETED)
+        if not self._serving.done():
+            self.ended.result()
+            raise InvalidAgent(f"The worker did not start: {self._child_pool.failure}")
+
+    def stop(self, stage: ShutdownStage) -> None:
+        """Shut down from this stage on, and wait until the thread has ended."""
+        with suppress(RuntimeError):  # the loop is closed: it has ended by itself
+            self._serving.result().call_soon_threadsafe(
+                self._shutdown.advance, stage, "the test is over"
+            )
+        self._thread.join()
+        self.ended.result()
+
+    def _main(self) -> None:
+        try:
+            self.ended.set_result(asyncio.run(self.run()))
+        except BaseException as error:  # noqa: BLE001 - raised by `start` or `stop`
+            self.ended.set_exception(error)
+
+    def _on_message(self, child: ChildProcess, message: Message) -> None:
+        super()._on_message(child, message)
+        if message.get("event") == "ready" and not self._serving.done():
+            self._serving.set_result(asyncio.get_running_loop())
+
+    def _watch_signals(self) -> None:
+        """Do nothing: signals belong to the test."""

@@ -1,0 +1,159 @@
+"""A worker in the process of a test."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Annotated, Any
+
+import pytest
+
+import coordq
+from coordq import INJECTED, Agent, Client, Context, Depends, Middleware
+from coordq.errors import InvalidAgent, InvalidOption, TaskCancelled, TaskFailed, WaitTimeout
+from coordq.testing import InProcessWorker, run_burst
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.live
+agent = Agent("shop")
+
+
+@agent.task(queue="sums", max_attempts=1)
+def divide(n: int, dividend: Annotated[int, Depends(lambda: 12)] = INJECTED) -> int:
+    return dividend // n
+
+
+@agent.task
+async def total(ctx: Context) -> int:
+    return sum(await ctx.wait_for([await ctx.spawn(divide, {"n": n}) for n in (1, 2)]))
+
+
+@agent.task
+async def endless() -> None:
+    await asyncio.Event().wait()
+
+
+@agent.task(isolation="process", max_attempts=1)
+def isolated() -> int:
+    return os.getpid()
+
+
+@agent.on()
+async def greet(name: str) -> str:
+    return f"hello {name}"
+
+
+@pytest.fixture
+def client(redis_url: str, namespace: str) -> Iterator[Client]:
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        yield client
+
+
+@pytest.fixture(params=["fake://in-process", "{}", "{}?shards=2", "embedded://{}"])
+def any_client(request: Any, redis_url: str, namespace: str, tmp_path: Any) -> Iterator[Client]:
+    url = request.param.format(tmp_path if "embedded" in request.param else redis_url)
+    with coordq.connect(url, namespace=namespace) as client:
+        yield client
+
+
+def test_a_burst_runs_what_is_ready_and_what_follows(any_client: Client) -> None:
+    """When it returns, a test can assert without waiting."""
+    summed, failed = total.enqueue(any_client), divide.enqueue(any_client, 0)
+    later = total.options(delay=3600).enqueue(any_client)
+    run_burst(any_client, agent)
+
+    assert (summed.get().result, later.get().state) == (18, "scheduled")
+    with pytest.raises(TaskFailed, match="ZeroDivisionError"):
+        failed.result()
+
+
+def test_it_is_a_whole_worker(any_client: Client) -> None:
+    """It answers messages and obeys a cancel, so a test sees what production does."""
+    with InProcessWorker(any_client, agent):
+        handle = endless.enqueue(any_client)
+        wait_until(lambda: handle.get().state == "running")
+        handle.cancel()
+
+        with pytest.raises(TaskCancelled):
+            handle.result(60)
+        assert any_client.bus.ask("shop", {"name": "Ada"}) == "hello Ada"
+    assert any_client.workers.list() == []
+
+
+def test_it_leaves_the_process_as_it_was(client: Client) -> None:
+    """A suite starts hundreds of them, and pytest owns signals and logging."""
+
+    def process_state() -> object:
+        logs = [list(logging.getLogger(name).handlers) for name in ("", "coordq")]
+        return logs, [signal.getsignal(one) for one in (signal.SIGTERM, signal.SIGINT)]
+
+    before, threads = process_state(), set(threading.enumerate())
+    with InProcessWorker(client, agent):
+        assert divide.run(client, 4) == 3
+        assert process_state() == before
+
+    wait_until(lambda: set(threading.enumerate()) <= threads, what="the end of its threads")
+
+
+def test_it_works_in_an_async_test(redis_url: str, namespace: str) -> None:
+    """An isolated task still gets its own process, although no target was loaded."""
+
+    async def run() -> int:
+        async with (
+            coordq.connect_async(redis_url, namespace=namespace) as client,
+            InProcessWorker(client, agent),
+        ):
+            return await isolated.run(client)
+
+    assert asyncio.run(run()) != os.getpid()
+
+
+def test_a_handler_that_does_not_stop_is_left_behind(client: Client) -> None:
+    """A child process would exit here; the task is given back instead."""
+    local, started, release = Agent("local"), threading.Event(), threading.Event()
+    threads = set(threading.enumerate())
+
+    @local.task
+    async def block() -> None:
+        started.set()
+        while not release.is_set():
+            with suppress(asyncio.CancelledError):
+                await asyncio.to_thread(release.wait)
+
+    with InProcessWorker(client, local, drain_timeout=0):
+        handle = block.enqueue(client)
+        assert started.wait(60)
+    release.set()
+    wait_until(lambda: set(threading.enumerate()) <= threads, what="the end of its threads")
+
+    assert handle.get().state == "ready"
+
+
+def test_a_burst_that_does_not_end_is_an_error(client: Client) -> None:
+    """The test fails instead of hanging."""
+    handle = endless.enqueue(client)
+
+    with pytest.raises(WaitTimeout, match="still had tasks"):
+        run_burst(client, agent, timeout=0.1)
+    assert handle.get().state == "ready"
+
+
+def test_a_worker_that_cannot_start_says_why(client: Client) -> None:
+    """The reason reaches the test, not only a log."""
+
+    class Broken(Middleware):
+        async def before_worker_boot(self) -> None:
+            raise OSError("no database")
+
+    broken = Agent("broken", middleware=[Broken()])
+    broken.task(endless.__wrapped__)
+
+    with pytest.raises(InvalidAgent, match="no database"):
+        run_burst(client, broken)
+    with pytest.raises(InvalidOption, match="one or more agents"):
+        run_burst(client)
