@@ -25,6 +25,8 @@ import coordq
 from coordq import Client
 from tests.waiting import wait_until
 
+collect_ignore = ["example_app"]  # a project of its own: chapter 38 runs its tests
+
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:

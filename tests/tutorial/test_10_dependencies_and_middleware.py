@@ -12,7 +12,7 @@ AGENTS = '''
 from collections.abc import AsyncIterator
 from typing import Annotated
 
-from coordq import Agent, Context, Depends, Middleware
+from coordq import INJECTED, Agent, Context, Depends, Middleware
 
 
 class Library:
@@ -53,8 +53,8 @@ agent = Agent("visitor", middleware=[Stamp()])
 @agent.task
 async def visit(
     name: str,
-    ticket: Annotated[int, Depends(reader)],
-    books: Annotated[Library, Depends(library, scope="worker")],
+    ticket: Annotated[int, Depends(reader)] = INJECTED,
+    books: Annotated[Library, Depends(library, scope="worker")] = INJECTED,
 ) -> dict:
     return {"name": name, "ticket": ticket, "opened": Library.opened, "readers": books.readers}
 '''

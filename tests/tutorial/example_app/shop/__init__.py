@@ -1,0 +1,1 @@
+"""A shop that refunds orders, after a person has approved."""

@@ -1,0 +1,114 @@
+"""Chapter 38. A whole application: FastAPI, workers, a schedule, an approval, live progress.
+
+Read the folder `example_app` first. This chapter starts it as you would, and uses it over HTTP.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+import coordq
+from coordq import Client
+from tests.tutorial.conftest import Shell
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.live
+ORDER = {"number": 7, "items": ["tea", "cup"]}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the application. It is not installed, and not on PYTHONPATH."""
+    copy = tmp_path_factory.mktemp("project")
+    shutil.copytree(Path(__file__).with_name("example_app"), copy, dirs_exist_ok=True)
+    return copy
+
+
+@contextmanager
+def running(shell: Shell, command: str, **options: Any) -> Iterator[None]:
+    """Runs a command in the application's folder until the block ends."""
+    words = [sys.executable, "-P", "-m", *command.split()]
+    with subprocess.Popen(words, cwd=shell.folder, env=shell.environment, **options) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+@pytest.fixture(scope="module")
+def web(shell: Shell) -> Iterator[httpx.Client]:
+    """An HTTP client for the application, whose three processes are running."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        fd, url = listener.fileno(), f"http://127.0.0.1:{listener.getsockname()[1]}"
+        with (
+            running(shell, f"uvicorn shop.web:app --fd {fd}", pass_fds=[fd]),
+            running(shell, "coordq worker ./workers"),
+            running(shell, "coordq supervisor"),
+            httpx.Client(base_url=url, timeout=120, trust_env=False) as web,
+        ):
+            yield web
+
+
+def events(web: httpx.Client, path: str) -> Iterator[Any]:
+    """Reads server-sent events as they come, like `EventSource` in a browser."""
+    with web.stream("GET", path) as response:
+        assert response.headers["content-type"].startswith("text/event-stream")
+        for line in filter(None, response.iter_lines()):
+            yield json.loads(line.removeprefix("data: "))
+
+
+def test_a_browser_follows_a_task(web: httpx.Client) -> None:
+    """`client.tasks.follow` yields state and progress, and ends with the result."""
+    quote = web.post("/quotes", json=ORDER).json()["id"]
+    *_, last = events(web, f"/quotes/{quote}/events")
+
+    assert (last["state"], last["progress"]["done"], last["cents"]) == ("succeeded", 2, 1300)
+
+
+def test_a_flow_waits_for_its_approval(web: httpx.Client, client: Client) -> None:
+    """The stream stays open meanwhile. The flow holds no worker, however long the person takes."""
+    refund = web.post("/refunds", json=ORDER).json()["id"]
+    stream = events(web, f"/refunds/{refund}/events")
+    waiting = next(event for event in stream if event["steps"]["review"] == "suspended")
+    assert waiting["steps"]["pay"] == "waiting"
+
+    web.post(f"/refunds/{refund}/approval").raise_for_status()
+    assert list(stream)[-1]["state"] == "succeeded"
+    assert client.flows.result(refund) == {"pay": "paid 1300 cents"}
+
+
+def test_a_failure_ends_the_stream(web: httpx.Client) -> None:
+    """It is the last event, not an exception. Errors of requests become status codes."""
+    refund = web.post("/refunds", json={"number": 8, "items": ["piano"]}).json()["id"]
+
+    assert list(events(web, f"/refunds/{refund}/events"))[-1]["state"] == "failed"
+    assert web.post(f"/refunds/{refund}/approval").status_code == 409
+    assert web.get(f"/refunds/{coordq.new_id()}/events").status_code == 404
+
+
+@pytest.mark.usefixtures("web")
+def test_the_schedule_fires(client: Client) -> None:
+    """The worker stores the schedule that stands beside a task, and the supervisor fires it."""
+    wait_until(lambda: client.tasks.list(name="count_open_refunds", state="succeeded"))
+
+    assert [schedule.name for schedule in client.schedules.list()] == ["count_open_refunds"]
+
+
+def test_its_unit_tests_pass(folder: Path) -> None:
+    """They are in `example_app/tests`, and use `coordq.testing`."""
+    command = [sys.executable, "-m", "pytest"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "5 passed" in done.stdout
