@@ -20,7 +20,7 @@ from coordq.errors import (
     UnrecognizedData,
     WaitTimeout,
 )
-from coordq.testing import InProcessWorker
+from coordq.testing import InProcessWorker, run_burst
 from tests.servers import Server
 
 pytestmark = pytest.mark.live
@@ -130,3 +130,17 @@ def test_a_stream_never_hangs(sharded: Client) -> None:
     sharded.close()
     with pytest.raises(RedisUnreachable):
         list(handle.follow())
+
+
+def test_a_task_may_not_follow_another(sharded: Client) -> None:
+    """It would hold the slot that the other one needs."""
+    local = Agent("local")
+
+    @local.task(max_attempts=1)
+    def watch(ctx: Context[Client]) -> None:
+        list(count.enqueue(ctx.client).follow())
+
+    handle = watch.enqueue(sharded)
+    run_burst(sharded, local)
+
+    assert handle.get().error["type"] == "BlockingWait"

@@ -74,7 +74,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, flows.FLOWS))
-        self._poller = AsyncProgressPoller(engine, follow.FLOWS, flows.FLOWS.too_late)
+        self._poller = AsyncProgressPoller(engine, follow.FLOWS, flows.FLOWS)
 
     async def run(
         self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
@@ -140,7 +140,8 @@ class AsyncFlowsAPI(AsyncAPIBase):
 
         timeout: seconds for the whole stream, checked after each read. None: without limit.
 
-        Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
+        BlockingWait.
         """
         flow_lookup.check_id(flow_id)
         return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))

@@ -6,16 +6,18 @@ poll for all. So a follower that is slow or gone costs nothing, and nothing pile
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
-from typing import Final, Generic, TypeVar
+from collections.abc import AsyncIterator
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from coordq.blocking_waits import check_may_wait
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.concurrency import Lock, lock_scope, sleep
+from coordq.client.completion import CompletionKind
 from coordq.client.operations.follow import FollowKind
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, WaitTimeout
+from coordq.errors import CoordqError
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
@@ -47,14 +49,11 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
     """Follows the tasks of a client, or its flows."""
 
     def __init__(
-        self,
-        engine: AsyncEngine,
-        kind: FollowKind[T],
-        too_late: Callable[[str, float], WaitTimeout],
+        self, engine: AsyncEngine, kind: FollowKind[T], completion: CompletionKind[Any]
     ) -> None:
         super().__init__(engine)
         self._kind = kind
-        self._too_late = too_late
+        self._completion = completion
         self._sequences = WeakValueDictionary[object, AsyncPollSequence[T]]()
 
     async def follow(self, subject: str, timeout: float | None) -> AsyncIterator[T]:
@@ -71,7 +70,8 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
             if self._kind.ended(snapshot):
                 return
             if late:
-                raise self._too_late(subject, timeout or 0)
+                raise self._completion.too_late(subject, timeout or 0)
+            check_may_wait(self._namespace, self._completion.noun, subject)
 
     async def _read(self, polls: AsyncPollSequence[T], subject: str) -> T:
         found = None

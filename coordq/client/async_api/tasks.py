@@ -72,7 +72,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: AsyncBatcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
-        self._poller = AsyncProgressPoller(engine, follow.TASKS, TASKS.too_late)
+        self._poller = AsyncProgressPoller(engine, follow.TASKS, TASKS)
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -213,7 +213,8 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         timeout: seconds for the whole stream, checked after each read. None: without limit.
 
-        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
+        BlockingWait.
         """
         queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))

@@ -75,7 +75,7 @@ class FlowsAPI(APIBase):
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
         self._completions = per_loop(lambda: CompletionWaiter(engine, flows.FLOWS))
-        self._poller = ProgressPoller(engine, follow.FLOWS, flows.FLOWS.too_late)
+        self._poller = ProgressPoller(engine, follow.FLOWS, flows.FLOWS)
 
     def run(
         self, flow: Flow | FlowPlan, *, force: bool = False, durability: str = "primary"
@@ -139,7 +139,8 @@ class FlowsAPI(APIBase):
 
         timeout: seconds for the whole stream, checked after each read. None: without limit.
 
-        Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
+        BlockingWait.
         """
         flow_lookup.check_id(flow_id)
         return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))

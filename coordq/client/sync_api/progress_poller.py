@@ -7,16 +7,18 @@ poll for all. So a follower that is slow or gone costs nothing, and nothing pile
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Final, Generic, TypeVar
+from collections.abc import Iterator
+from typing import Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from coordq.blocking_waits import check_may_wait
+from coordq.client.completion import CompletionKind
 from coordq.client.operations.follow import FollowKind
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.concurrency import Lock, lock_scope, sleep
 from coordq.clock import monotonic
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError, WaitTimeout
+from coordq.errors import CoordqError
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
@@ -48,14 +50,11 @@ class ProgressPoller(APIBase, Generic[T]):
     """Follows the tasks of a client, or its flows."""
 
     def __init__(
-        self,
-        engine: Engine,
-        kind: FollowKind[T],
-        too_late: Callable[[str, float], WaitTimeout],
+        self, engine: Engine, kind: FollowKind[T], completion: CompletionKind[Any]
     ) -> None:
         super().__init__(engine)
         self._kind = kind
-        self._too_late = too_late
+        self._completion = completion
         self._sequences = WeakValueDictionary[object, PollSequence[T]]()
 
     def follow(self, subject: str, timeout: float | None) -> Iterator[T]:
@@ -72,7 +71,8 @@ class ProgressPoller(APIBase, Generic[T]):
             if self._kind.ended(snapshot):
                 return
             if late:
-                raise self._too_late(subject, timeout or 0)
+                raise self._completion.too_late(subject, timeout or 0)
+            check_may_wait(self._namespace, self._completion.noun, subject)
 
     def _read(self, polls: PollSequence[T], subject: str) -> T:
         found = None

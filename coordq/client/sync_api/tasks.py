@@ -73,7 +73,7 @@ class TasksAPI(APIBase):
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: Batcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
-        self._poller = ProgressPoller(engine, follow.TASKS, TASKS.too_late)
+        self._poller = ProgressPoller(engine, follow.TASKS, TASKS)
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -212,7 +212,8 @@ class TasksAPI(APIBase):
 
         timeout: seconds for the whole stream, checked after each read. None: without limit.
 
-        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable.
+        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
+        BlockingWait.
         """
         queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
