@@ -50,8 +50,7 @@ def set_on_parent_exit(parent_pid: int, limit_s: float) -> None:
         _set(limit_s)
 
     BackgroundTasks.start_thread(watch)
-    if sys.platform == "linux":
-        _set_alarm_on_parent_exit()
+    set_alarm_on_parent_exit()
 
 
 def cancel() -> None:
@@ -70,19 +69,20 @@ def _set(limit_s: float) -> None:
         faulthandler.dump_traceback_later(limit_s, file=_null_device(), exit=True)
 
 
-def _set_alarm_on_parent_exit() -> None:
+def set_alarm_on_parent_exit() -> None:
     """End an orphan also while C code holds the GIL, so that no Python code can run.
 
     The kernel sends USR2 when the parent dies. Its handler is the C library's `alarm`, which takes
     the signal's number for seconds: 12 s later ALRM ends the process. KILL in place of USR2 would
     leave a healthy child no time to release its claims.
     """
-    with suppress(ImportError, OSError):  # a Python without ctypes, or a static one
-        import ctypes
+    if sys.platform == "linux":
+        with suppress(ImportError, OSError):  # a Python without ctypes, or a static one
+            import ctypes
 
-        libc = ctypes.CDLL(None)
-        libc.signal(signal.SIGUSR2, libc.alarm)
-        libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGUSR2))
+            libc = ctypes.CDLL(None)
+            libc.signal(signal.SIGUSR2, libc.alarm)
+            libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGUSR2))
 
 
 @cache

@@ -352,7 +352,7 @@ class ChildMain:
         self._messages.drain()
         self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
         emptied = BackgroundTasks.start_awaited(self._wait_until_empty())
-        stopping = BackgroundTasks.start_awaited(self._stopping.wait())
+        stopping: asyncio.Task[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
         await asyncio.wait({emptied, stopping}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
         if not emptied.done():

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq import blocking_waits
 from coordq.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, InvalidAgent
-from coordq.runtime import logs
+from coordq.runtime import exit_deadline, logs
 from coordq.runtime.executor.containment import forks
 from coordq.runtime.executor.containment.event_loop import run_until_done
 from coordq.runtime.executor.containment.process_exit import exit_now, flush_output
@@ -163,6 +163,7 @@ def main() -> None:
     sock = socket.socket(fileno=int(sys.argv[1]))
     forks.keep_private(sock)
     forks.install()
+    exit_deadline.set_alarm_on_parent_exit()
     job = _read_job(sock)
     if job["logs"]:
         logs.configure(**job["logs"], everything=True)

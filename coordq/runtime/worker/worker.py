@@ -145,7 +145,8 @@ class Worker:
         self._shutdown.advance(ShutdownStage.STOPPING, "the parent failed")
 
     async def _close(self) -> int:
-        await self._child_pool.wait_until_released(LAST_CALLS_S)
+        away = self._heartbeat.silent_s() > self._settings.beat_s + LAST_CALLS_S
+        await self._child_pool.wait_until_released(REDIS_TIMEOUT_S if away else LAST_CALLS_S)
         await self._loops.close()
         await self._health.close()
         await self._schedules.flush()
