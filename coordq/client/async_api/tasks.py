@@ -16,7 +16,7 @@ from coordq.client.async_api.completion_waiter import AsyncCompletionWaiter
 from coordq.client.async_api.concurrency import per_loop
 from coordq.client.async_api.progress_poller import AsyncProgressPoller
 from coordq.client.completion import TASKS
-from coordq.client.operations import approvals, dependencies, explain, follow, tasks
+from coordq.client.operations import approvals, dead_letters, dependencies, explain, follow, tasks
 from coordq.client.result import result_of
 from coordq.client.task_builder import Item, TaskBuilder
 from coordq.engine.async_engine import AsyncEngine
@@ -234,7 +234,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         A step of a flow runs by itself; a logged warning says that `flows.retry` does the rest.
         """
-        return await self._run(tasks.retry_task(task_id))
+        return await self._run(dead_letters.retry_task(task_id))
 
     async def claim(
         self, task_id: str, *, expected_version: int | None = None, claimant: str

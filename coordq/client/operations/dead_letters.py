@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from contextlib import suppress
 
+from coordq.client.operations import flow_lookup
 from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.operations.requeue import requeue_and_warn
-from coordq.client.operations.tasks import by_shard, list_tasks
-from coordq.work import dead_letters
-from coordq.work.task import TaskState
+from coordq.client.operations.tasks import by_shard, get_task, list_tasks
+from coordq.errors import Conflict, FlowNotFound, TaskNotFound, UnrecognizedData
+from coordq.work import dead_letters, queries
+from coordq.work.flow.status.view import FlowView
+from coordq.work.task import Task, TaskState
+
+_log = logging.getLogger("coordq.flows")
 
 
 def find_ids(
@@ -32,6 +38,40 @@ def requeue(ids: Sequence[str]) -> Operation[int]:
         answers = yield from requeue_and_warn(group, states=frozenset({TaskState.FAILED}))
         done += answers.count("ok")
     return done
+
+
+def retry_task(task_id: str) -> Operation[Task]:
+    """Makes a failed, cancelled or scheduled task ready. Raises TaskNotFound, Conflict."""
+    queries.check_task_id(task_id)
+    (answer,) = yield from requeue_and_warn([task_id], dead_letters.RETRYABLE)
+    if answer in {"missing", "foreign"}:
+        raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
+    if answer != "ok":
+        raise Conflict(
+            f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be retried.",
+            id=task_id,
+            state=answer,
+        )
+    return (yield from get_task(task_id))
+
+
+def requeue_and_warn(ids: Sequence[str], states: frozenset[TaskState]) -> Operation[list[str]]:
+    """Requeues like `requeue_tasks`, and logs a warning for each flow that does not go on by it."""
+    answers: list[tuple[str, str]] = yield dead_letters.requeue_with_flows(ids, states=states)
+    for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
+        with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same
+            flow = yield from flow_lookup.get(flow_id, steps=False)
+            _log.warning("A step of flow %r runs again by itself. %s", flow.name, _advice(flow))
+    return [answer for answer, _ in answers]
+
+
+def _advice(flow: FlowView) -> str:
+    command = f"`coordq flow retry {flow.id}`"
+    if flow.state == TaskState.SUCCEEDED:
+        return f"The flow {flow.id} has succeeded without it, and does not use its result."
+    if flow.ended:
+        return f"The flow stays {flow.state} until you run {command}."
+    return f"The steps after it do not follow: if the flow ends as failed, run {command}."
 
 
 def purge(ids: Sequence[str]) -> Operation[int]:

@@ -8,15 +8,13 @@ from typing import Final, TypeVar
 from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
 from coordq.client.operations.operation import BLOCK_S, PAGE, Operation, RedisCommand, chunks
-from coordq.client.operations.requeue import requeue_and_warn
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import Call, blocking
-from coordq.errors import Conflict, TaskNotFound
 from coordq.ids import shard_of
 from coordq.number_validation import whole
-from coordq.work import dead_letters, queries
 from coordq.work import enqueue as enqueue_calls
+from coordq.work import queries
 from coordq.work.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.options import BatchKey
 from coordq.work.task import Task, TaskState
@@ -206,18 +204,3 @@ def read_logs(namespace: str, task_id: str) -> Operation[list[str]]:
 
 
 # -- change ------------------------------------------------------------------------------------
-
-
-def retry_task(task_id: str) -> Operation[Task]:
-    """Makes a failed, cancelled or scheduled task ready. Raises TaskNotFound, Conflict."""
-    queries.check_task_id(task_id)
-    (answer,) = yield from requeue_and_warn([task_id], dead_letters.RETRYABLE)
-    if answer in {"missing", "foreign"}:
-        raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
-    if answer != "ok":
-        raise Conflict(
-            f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be retried.",
-            id=task_id,
-            state=answer,
-        )
-    return (yield from get_task(task_id))

@@ -12,7 +12,7 @@ from uuid import uuid4
 from coordq.blocking_waits import check_may_wait
 from coordq.client import arguments
 from coordq.client.completion import TASKS
-from coordq.client.operations import approvals, dependencies, explain, follow, tasks
+from coordq.client.operations import approvals, dead_letters, dependencies, explain, follow, tasks
 from coordq.client.result import result_of
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.batcher import Batcher
@@ -233,7 +233,7 @@ class TasksAPI(APIBase):
 
         A step of a flow runs by itself; a logged warning says that `flows.retry` does the rest.
         """
-        return self._run(tasks.retry_task(task_id))
+        return self._run(dead_letters.retry_task(task_id))
 
     def claim(self, task_id: str, *, expected_version: int | None = None, claimant: str) -> Claim:
         """Claims one task, which the caller then runs itself, without a worker.
