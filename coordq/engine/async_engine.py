@@ -35,6 +35,7 @@ from coordq.engine.wire import (
     CommandEncoder,
     connection_options,
     pack,
+    read_reply,
 )
 from coordq.errors import RedisFull
 
@@ -317,7 +318,7 @@ class DedicatedConnection:
                 where=self._engine.address.shown,
                 redis_timeout_s=self._engine.redis_timeout_s,
             )
-        return call.result(reply)
+        return read_reply(call, reply)
 
     async def execute(self, *command: Argument, timeout_s: float = 0.0) -> Any:
         """Run a plain command; timeout_s as in AsyncEngine.execute."""

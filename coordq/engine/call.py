@@ -11,11 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
-from coordq.errors import CoordqError, UnrecognizedData
-from coordq.stored_data import (
-    READ_ERRORS,
-)
-
 T = TypeVar("T")
 
 Argument = str | bytes | int | float
@@ -42,15 +37,3 @@ class Call(Generic[T]):
     replicas: int = 0
     """How many replicas the call waits for. If any, `read` gets the reply and how many have
     confirmed. See `coordq.engine.replication`."""
-
-    def result(self, reply: Any) -> T:
-        """Reads the reply. Raises the errors of the call, or UnrecognizedData if it cannot."""
-        try:
-            return self.read(reply)
-        except CoordqError:
-            raise
-        except READ_ERRORS as error:
-            raise UnrecognizedData(
-                f"{self.script} found data that coordq did not write ({error!r:.200}). "
-                "Delete that record, or use another namespace."
-            ) from error

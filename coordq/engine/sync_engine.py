@@ -24,7 +24,7 @@ from coordq.engine.reconnect import retry_until_connected
 from coordq.engine.redis_errors import REPLACED, ConnectionLost, NoScriptError, closed, translate
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.engine.server_discovery import Endpoint, SentinelLocator, ServerLocator, make_locator
-from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder, connection_options, pack
+from coordq.engine.wire import REPLY_TIMEOUT_S, CommandEncoder, connection_options, pack, read_reply
 from coordq.errors import RedisFull
 
 T = TypeVar("T")
@@ -110,7 +110,7 @@ class Engine:
                 where=self.address.shown,
                 redis_timeout_s=self.redis_timeout_s,
             )
-        return call.result(reply)
+        return read_reply(call, reply)
 
     def run_many(self, calls: Iterable[Call[T]]) -> list[T]:
         """Run calls of any shards, in order. The next is sent before the last has its reply."""
@@ -252,7 +252,7 @@ class Engine:
             connection.close()
             raise
         self._idle[call.shard].append(connection)
-        return call.result(reply)
+        return read_reply(call, reply)
 
     # -- connections ---------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Encodes requests, and lists the options of connections.
+"""Encodes requests, reads replies, and lists the options of connections.
 
 redis-py's command layer costs a third of the round trip to a local Redis. coordq sends nearly only
 one command, EVALSHA, so it encodes that itself (with hiredis, in C) and uses redis-py for what is
@@ -13,8 +13,11 @@ from typing import Any, Final
 from hiredis import pack_command
 
 from coordq.engine import keys, scripts
-from coordq.engine.call import Argument, Call
-from coordq.errors import InvalidArguments
+from coordq.engine.call import Argument, Call, T
+from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
+from coordq.stored_data import (
+    READ_ERRORS,
+)
 
 CONNECT_TIMEOUT_S: Final = 3.0
 REPLY_TIMEOUT_S: Final = 10.0
@@ -95,3 +98,16 @@ def connection_options(
         "client_name": name,
         **options,
     }
+
+
+def read_reply(call: Call[T], reply: Any) -> T:
+    """Reads the reply. Raises the errors of the call, or UnrecognizedData if it cannot."""
+    try:
+        return call.read(reply)
+    except CoordqError:
+        raise
+    except READ_ERRORS as error:
+        raise UnrecognizedData(
+            f"{call.script} found data that coordq did not write ({error!r:.200}). "
+            "Delete that record, or use another namespace."
+        ) from error

@@ -6,11 +6,11 @@ import asyncio
 import os
 import signal
 import socket
-import threading
 from concurrent.futures import Future, InvalidStateError
 from contextlib import closing, suppress
 from typing import Any
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.runtime.executor.child_main import ChildMain
 from coordq.runtime.worker.child_process import ChildProcess
 from coordq.runtime.worker.ipc import IPCConnection
@@ -44,7 +44,7 @@ class ChildThread(ChildProcess):
             finally:
                 child._exited(code)
 
-        threading.Thread(target=run, name=f"coordq:{child.name}", daemon=True).start()
+        BackgroundTasks.start_thread(run, name=f"coordq:{child.name}")
         return child
 
     def _exited(self, code: int) -> None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Self
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.client import arguments
 from coordq.client.async_client import AsyncClient
 from coordq.client.client import Client
@@ -125,13 +126,13 @@ class _WorkerThread(Worker):
     def __init__(self, settings: WorkerSettings, agents: list[Agent]) -> None:
         name = unique_name("test", default="test")
         super().__init__(settings, name=name, spawn=partial(ChildThread.start, agents))
-        self._thread = threading.Thread(target=self._main, name=f"coordq:{name}", daemon=True)
+        self._thread: threading.Thread
         self._serving: Future[asyncio.AbstractEventLoop] = Future()
         self.ended: Future[int] = Future()
 
     def start(self) -> None:
         """Start the thread, and wait until the child serves."""
-        self._thread.start()
+        self._thread = BackgroundTasks.start_thread(self._main, name=f"coordq:{self._name}")
         either: list[Future[Any]] = [self._serving, self.ended]
         wait(either, return_when=FIRST_COMPLETED)
         if not self._serving.done():

@@ -29,7 +29,7 @@ end
 
 local function repair_flow(flow)
   local key = KEYS[1] .. 'flow:' .. flow
-  local facts = redis.call('HMGET', key, 'state', 'name', 'ttl_s', 'created')
+  local facts = redis.pcall('HMGET', key, 'state', 'name', 'ttl_s', 'created')
   local state, about = facts[1], { queue = '-', name = facts[2] or '-' }
   if not state or state == 'swept' then return end
   if state == 'staged' then

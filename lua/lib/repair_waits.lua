@@ -21,7 +21,7 @@ local function will_propagate(id)
   if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then return true end
   local task = load_record(id)
   if not task then
-    local state = redis.call('HGET', KEYS[1] .. 'flow:' .. id, 'state')
+    local state = redis.pcall('HGET', KEYS[1] .. 'flow:' .. id, 'state')
     return state == 'building' or state == 'staged'
   end
   if not string.find('sfc', task.state, 1, true) then return true end
@@ -108,7 +108,7 @@ local function repair_orphan(subject)
   local id, edges, parents = string.match(subject, '^(%w+) (%d+) ?(.*)$')
   local task = id and load_record(id)
   if not task or task.state ~= 'w' then return end
-  local facts = redis.call('HMGET', KEYS[1] .. 'flow:' .. (option(task, 'f') or ''), 'state', 'firing')
+  local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. (option(task, 'f') or ''), 'state', 'firing')
   -- a retry propagates the ends of succeeded tasks again, page by page
   if facts[1] == 'retrying' or facts[2] then return end
   if (redis.call('HGET', KEYS[1] .. 'pending-parents:' .. id, 'of') or '0') ~= edges then return end

@@ -20,7 +20,7 @@ end
 
 -- Returns a text that changes whenever a task of the flow ends or is added, or the flow is retried; "" unless it runs.
 local function flow_token(flow)
-  local facts = redis.call('HMGET', KEYS[1] .. 'flow:' .. flow, 'state', 'left', 'total', 'retried', 'firing')
+  local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'state', 'left', 'total', 'retried', 'firing')
   if facts[1] ~= 'running' or facts[5] then return '' end
   return table.concat({ facts[2] or '-', facts[3] or '-', facts[4] or '-' }, ',')
 end

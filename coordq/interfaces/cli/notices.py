@@ -6,7 +6,7 @@ import logging
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from threading import Event, Thread
+from threading import Event
 from typing import TYPE_CHECKING, Final
 
 from coordq.errors import CoordqError
@@ -30,6 +30,8 @@ def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Itera
 
     It prints nothing with --json, where programs read stderr as the error.
     """
+    from coordq.background_tasks import BackgroundTasks  # it imports asyncio, which is slow
+
     client, done = cli.client, Event()
 
     def watch() -> None:
@@ -42,8 +44,7 @@ def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Itera
                     last = kind
                     print_text(f"coordq: waiting for {subject}: {reason}", err=True)
 
-    thread = Thread(target=watch, daemon=True)
-    thread.start()
+    thread = BackgroundTasks.start_thread(watch)
     try:
         yield
     finally:

@@ -351,8 +351,8 @@ class ChildMain:
             consumer.drain()
         self._messages.drain()
         self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
-        emptied = BackgroundTasks.start_awaited(self._wait_until_empty())
-        stopping: asyncio.Task[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
+        emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
+        stopping: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
         await asyncio.wait({emptied, stopping}, return_when=asyncio.FIRST_COMPLETED)
         stopping.cancel()
         if not emptied.done():

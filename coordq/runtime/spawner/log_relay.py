@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 from typing import Final
 
+from coordq.json_fields import read_json
 from coordq.runtime.logs import Format
 from coordq.terminal import printable_json, write_lines
 
@@ -53,7 +54,7 @@ class LogRelay:
         entry = {"worker": self._mark, "message": text}
         if text.startswith("{"):
             with suppress(ValueError, RecursionError):
-                return printable_json(json.dumps(json.loads(text), ensure_ascii=False))
+                return printable_json(json.dumps(read_json(text), ensure_ascii=False))
         return printable_json(json.dumps(entry, ensure_ascii=False))
 
     def close(self) -> None:
