@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 PREFIX = "COORDQ_"
+PROJECT_FILES = ("pyproject.toml", "setup.py", "manage.py", "fleet.toml", ".git")
+"""One of these marks the top folder of a project."""
 
 
 def get(name: str, default: str | None = None) -> str | None:
@@ -13,12 +16,39 @@ def get(name: str, default: str | None = None) -> str | None:
     return os.environ.get(PREFIX + name) or default
 
 
+def is_empty(name: str) -> bool:
+    """Whether `COORDQ_<name>` is set to nothing, as by `COORDQ_URL=$UNSET`."""
+    return os.environ.get(PREFIX + name) == ""
+
+
+def project_folder() -> Path:
+    """The project that this process belongs to; each has an embedded server of its own.
+
+    It is COORDQ_PROJECT; else the nearest folder with one of PROJECT_FILES, from the working
+    directory up to below the home directory; else the working directory. Raises OSError when the
+    working directory was deleted.
+    """
+    if chosen := get("PROJECT"):
+        return Path(chosen).expanduser().resolve()
+    here, home = Path.cwd(), Path(os.environ.get("HOME", "/")).resolve()
+    for folder in (here, *here.parents):
+        if folder == home:  # a repository of dotfiles does not make all projects one
+            break
+        if any(os.path.lexists(folder / name) for name in PROJECT_FILES):
+            return folder
+    return here
+
+
 def environment(**changes: str) -> dict[str, str]:
     """The environment for a child process: ours, with `changes`, and with the location of coordq.
 
-    So a child finds coordq even in a checkout that is not installed.
+    So a child finds coordq even in a checkout that is not installed, and belongs to our project
+    whatever its working directory is.
     """
-    values = {**os.environ, **changes}
+    values = dict(os.environ)
+    with suppress(OSError):
+        values["COORDQ_PROJECT"] = str(project_folder())
+    values |= changes
     home = Path(__file__).resolve().parents[1]
     if home.name not in {"site-packages", "dist-packages"}:
         known = values.get("PYTHONPATH")

@@ -14,7 +14,7 @@ def connect(
     """Connects to a Redis. Threads may share the client, and forked processes may use it.
 
     url: embedded://[path], redis://, rediss://, unix://, redis+sentinel://h1,h2/name,
-        redis+cluster://h1,h2 or fake://. Default: COORDQ_URL, or the embedded server of this user.
+        redis+cluster://h1,h2 or fake://. Default: COORDQ_URL, or the project's embedded server.
     namespace: the part of the Redis to use. Default: `?ns=` in the URL, COORDQ_NAMESPACE or "main".
     redis_timeout: seconds for which a call tries to reach Redis before it raises RedisUnreachable.
 

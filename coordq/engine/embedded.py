@@ -29,12 +29,11 @@ from typing import Final, Self
 from coordq.clock import monotonic
 from coordq.engine import embedded_data_dir as data_dir
 from coordq.engine import embedded_watchdog
-from coordq.engine.embedded_data_dir import default_path
 from coordq.engine.embedded_start import start
 from coordq.engine.redis_binary import RedisBinary, find_binary
 from coordq.errors import EmbeddedServerFailed
 
-__all__ = ["RedisBinary", "ServerHandle", "attach", "default_path", "ensure", "find_binary"]
+__all__ = ["RedisBinary", "ServerHandle", "attach", "ensure", "find_binary"]
 
 TIMEOUT_S: Final = 15.0
 
@@ -96,8 +95,8 @@ class ServerHandle:
             old()
 
 
-def attach(path: Path | None = None, *, timeout: float = TIMEOUT_S) -> ServerHandle:
-    """Use the embedded server of `path` (by default the user's own). Starts it if necessary.
+def attach(path: Path, *, timeout: float = TIMEOUT_S) -> ServerHandle:
+    """Use the embedded server of `path`. Starts it if necessary.
 
     timeout: how many seconds to wait without a sign of life. A server that is still loading its
     data counts as alive.
@@ -105,7 +104,7 @@ def attach(path: Path | None = None, *, timeout: float = TIMEOUT_S) -> ServerHan
     Raises EmbeddedServerFailed: there is no usable program, the directory is not ours, or the
     server does not start or does not answer. The message says which, and where the log is.
     """
-    handle = ServerHandle(default_path() if path is None else data_dir.prepare(path))
+    handle = ServerHandle(data_dir.prepare(path))
     handle._renew(_join_or_start(handle.path, timeout))  # noqa: SLF001 - same file
     return handle
 

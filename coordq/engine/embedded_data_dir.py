@@ -1,9 +1,12 @@
 """The directory of an embedded server: its owner, its socket, its log and its version.
 
-appendonly.aof or appendonlydir/ the data version the Redis version that wrote it; an older one must
-not use it redis.log the server's log, emptied at a start when larger than 1 MiB redis.sock while it
-runs; a link if the path is too long for a socket start.lock clients.lock server.lock while it runs;
-see embedded_watchdog.py
+| file | holds |
+|---|---|
+| `appendonlydir/` | the data |
+| `version` | the version of the server that wrote it; an older one must not use it |
+| `redis.log` | the server's log, emptied at a start when larger than 1 MiB |
+| `redis.sock` | the socket while it runs; a link if the path is too long for a socket |
+| `start.lock` `clients.lock` `server.lock` | locks while it runs, see embedded_watchdog.py |
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from coordq import settings
 from coordq.engine.embedded_watchdog import SERVER, SOCKET
 from coordq.engine.redis_binary import OLDEST, Version
 from coordq.errors import EmbeddedServerFailed
@@ -36,24 +40,26 @@ _LOG_PREFIX: Final = re.compile(r"^\d+:\w \d.*?\.\d{3} [.\-*#] ")
 
 
 def default_path() -> Path:
-    """The default directory of this user's embedded server. Creates it, for this user only.
+    """The directory of this project's embedded server, see `settings.project_folder`.
 
-    `$XDG_DATA_HOME/coordq`, by default `~/.local/share/coordq`; on macOS `~/Library/Application
-    Support/coordq`.
+    It is `coordq/<project>-<hash of its path>` in `$XDG_DATA_HOME`, by default `~/.local/share`; on
+    macOS in `~/Library/Application Support`. Raises EmbeddedServerFailed.
     """
     # The only environment variable without our prefix. The standard says to ignore a relative path.
     chosen = Path(os.path.expandvars("$XDG_DATA_HOME"))
     try:
+        project = settings.project_folder()
         if sys.platform == "darwin":
             parent = Path.home() / "Library" / "Application Support"
         else:
             parent = chosen if chosen.is_absolute() else Path.home() / ".local" / "share"
-    except RuntimeError as error:
+    except (OSError, RuntimeError) as error:
         raise EmbeddedServerFailed(
-            f"this user has no home directory ({error}). Say where the embedded server may keep "
-            "its data: embedded:///a/directory"
+            f"there is no home or working directory ({error}). Say where the embedded server may "
+            "keep its data: embedded:///a/directory"
         ) from error
-    return prepare(parent / "coordq")
+    name = re.sub(r"[^A-Za-z0-9]+", "-", project.name).strip("-")[:20] or "project"
+    return parent / "coordq" / f"{name}-{hashlib.sha256(os.fsencode(project)).hexdigest()[:10]}"
 
 
 def prepare(path: Path) -> Path:

@@ -2,7 +2,7 @@
 
 | URL | means |
 | --- | --- |
-| `embedded://[path]` | a private redis-server on this machine, shared by path |
+| `embedded://[path]` | a private server on this machine; one for each project, or for each path |
 | `redis://` `rediss://` `unix://` | a server |
 | `redis+sentinel://[user:pass@]h1[:port],h2,h3/name[/db]` | Sentinel (`rediss+…` with TLS) |
 | `redis+cluster://[user:pass@]h1[:port],h2` | Cluster (`rediss+…` with TLS) |
@@ -16,8 +16,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qs, unquote, urlencode, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from coordq import settings
 from coordq.errors import CoordqError, InvalidURL
@@ -33,8 +34,9 @@ _SEVERAL_HOSTS: Final = {
     "redis+cluster": (6379, False),
     "rediss+cluster": (6379, True),
 }
-_SECRET: Final = re.compile(r"(?<=://)([^:@/]*):.*@", re.DOTALL)
-_QUERY_SECRET: Final = re.compile(r"(password=)[^&#]*")
+_CREDENTIALS: Final = re.compile(r"^(\s*[\w+]+://(?:[^:/?#]*:)?)?.*@", re.DOTALL)
+_QUERY_SECRET: Final = re.compile(r"(password=).*", re.DOTALL | re.IGNORECASE)
+_ENCODE: Final = "in a user name or password, write # / ? @ & [ ] as %23 %2F %3F %40 %26 %5B %5D"
 _FIXED_OPTIONS: Final = ("protocol", "decode_responses", "encoding", "encoding_errors")
 """Options of a redis-py connection that coordq needs as they are."""
 SCHEMES: Final = ("embedded", *sorted(_SINGLE_SERVER), *_SEVERAL_HOSTS, "fake")
@@ -52,7 +54,7 @@ class RedisURL:
     shards: int
     """How many the URL asks for; 0: as many as the namespace has."""
     path: str = ""
-    """The path of an embedded server ("" for the default), or the name of a fake one."""
+    """The directory of an embedded server, or the name of a fake one."""
     hosts: tuple[tuple[str, int], ...] = ()
     service: str = ""
     """The master's name, for Sentinel."""
@@ -64,21 +66,28 @@ class RedisURL:
         """The URL with its password hidden."""
         return mask_password(self.url)
 
+    def __str__(self) -> str:
+        """Server and namespace, for logs."""
+        return f"{self.shown}, namespace {self.namespace}"
+
 
 def mask_password(url: str) -> str:
     """`url` with anything hidden that may be a password, even if it is not a valid URL."""
-    return _QUERY_SECRET.sub(r"\1***", _SECRET.sub(r"\1:***@", url))
+    secret = _QUERY_SECRET.search(url)
+    if secret and "@" in secret[0]:  # it is not known where the password begins
+        return "***"
+    url = _QUERY_SECRET.sub(r"\1***", url)
+    is_path = url.startswith(("embedded://", "unix:///"))
+    return url if is_path else _CREDENTIALS.sub(r"\1***@", url)
 
 
 def parse(url: str | None = None, *, namespace: str | None = None) -> RedisURL:
-    """Parse `url`; by default COORDQ_URL, else the embedded server.
+    """Parse `url`; by default COORDQ_URL, else the embedded server of this project.
 
     The namespace is the argument, the URL's `ns`, COORDQ_NAMESPACE or "main". Raises InvalidURL,
-    InvalidName.
+    also for an empty URL; InvalidName.
     """
-    url = url or settings.get("URL") or DEFAULT_URL
-    if not isinstance(url, str):
-        raise InvalidURL(f"{url!r} is not a Redis address: give text.", url=repr(url))
+    url = _chosen_url(url)
     scheme, separator, _ = url.partition("://")
     if not separator or scheme not in SCHEMES:
         raise _invalid(url, f"start it with one of {', '.join(s + '://' for s in SCHEMES)}")
@@ -87,9 +96,26 @@ def parse(url: str | None = None, *, namespace: str | None = None) -> RedisURL:
     except CoordqError:
         raise
     except (ValueError, TypeError) as error:
-        # the error may quote a part of the password, if that contains a : or / that is not encoded
-        why = "percent-encode what is special in its password" if "@" in url else str(error)
+        # the error may quote a part of the password
+        has_password = mask_password(url) != url
+        why = f"check its port and parameters, and {_ENCODE}" if has_password else str(error)
         raise _invalid(url, why) from None
+
+
+def _chosen_url(url: object) -> str:
+    """The argument, the setting or the default. An empty one is most often an unset variable."""
+    if url == "" or (url is None and settings.is_empty("URL")):
+        what = "COORDQ_URL" if url is None else "The URL of Redis"
+        raise InvalidURL(
+            f"{what} is empty. Set it to the address of your Redis, or to embedded:// for a "
+            "private one on this machine.",
+            url="",
+        )
+    if url is None:
+        return settings.get("URL") or DEFAULT_URL
+    if not isinstance(url, str):
+        raise _invalid(str(url), f"give text, not {type(url).__name__}")
+    return url
 
 
 def _invalid(url: str, why: str) -> InvalidURL:
@@ -99,7 +125,13 @@ def _invalid(url: str, why: str) -> InvalidURL:
 
 def _parse(url: str, scheme: str, namespace: str | None) -> RedisURL:
     parts = urlsplit(url)
-    query = {key: values[-1] for key, values in parse_qs(parts.query).items()}
+    # After an unencoded # / or ? in a password, what stands before it would be taken for the host.
+    is_path = scheme in {"embedded", "fake"} or (
+        scheme == "unix" and not parts.netloc.rpartition("@")[2]
+    )
+    if "#" in url or "@" in parts.query or ("@" in parts.path and not is_path):
+        raise _invalid(url, _ENCODE)
+    query = _read_query(parts.query)
     chosen = namespace or query.pop("ns", None) or settings.get("NAMESPACE") or DEFAULT_NAMESPACE
     query.pop("ns", None)
     check_name("namespace", chosen)
@@ -113,7 +145,26 @@ def _parse(url: str, scheme: str, namespace: str | None) -> RedisURL:
     if query:
         raise _invalid(url, f"there is no parameter {next(iter(query))!r}")
     path = unquote(parts.netloc + parts.path)
+    if scheme == "embedded":
+        path = _data_directory(path)
+        without_own = f"embedded://{quote(path, errors='surrogateescape')}"
     return RedisURL(scheme, without_own, chosen, shards, path=path)
+
+
+def _read_query(text: str) -> dict[str, str]:
+    query = dict(parse_qsl(text.strip("&"), strict_parsing=True))
+    if "ssl_cert_reqs" in query:  # Celery writes CERT_NONE where redis-py takes none
+        query["ssl_cert_reqs"] = query["ssl_cert_reqs"].lower().removeprefix("cert_")
+    return query
+
+
+def _data_directory(path: str) -> str:
+    """The directory of an embedded server, in a form that a later `chdir` does not change."""
+    from coordq.engine.embedded_data_dir import default_path
+
+    if not path:
+        return str(default_path())
+    return path if path.startswith("~") else str(Path(path).absolute())
 
 
 def _shards(text: str) -> int:
@@ -133,6 +184,8 @@ def _check_single_server(url: str, without_own: str, path: str) -> None:
 
 def _check_options(url: str, connection: Callable[..., object], options: dict[str, Any]) -> None:
     """Refuse options that a connection cannot have, before the first connection is made."""
+    from redis import RedisError
+
     for name in _FIXED_OPTIONS:
         if name in options:
             raise _invalid(url, f"{name} cannot be set")
@@ -140,7 +193,42 @@ def _check_options(url: str, connection: Callable[..., object], options: dict[st
         connection(**options)
     except TypeError as error:
         name = str(error).rpartition(" ")[2]
-        raise _invalid(url, f"a connection takes no parameter {name}") from None
+        if name.strip("'") not in mask_password(url):  # it may be the end of a password
+            raise
+        hint = "; for TLS the scheme begins with rediss" if name.startswith("'ssl") else ""
+        raise _invalid(url, f"a connection takes no parameter {name}{hint}") from None
+    except (RedisError, AttributeError) as error:
+        raise _invalid(url, str(error)) from None
+    if any(name.startswith("ssl_") for name in options):
+        _check_tls(url, options)
+
+
+def _check_tls(url: str, options: dict[str, Any]) -> None:
+    """Try the TLS options now: when connecting, a missing file would look like an outage."""
+    import ssl
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+    def load_certificate(_: str) -> None:
+        files = options.get("ssl_certfile", ""), options.get("ssl_keyfile")
+        context.load_cert_chain(*files, password=options.get("ssl_password", ""))
+
+    checks: dict[str, Callable[[Any], object]] = {
+        "ssl_ca_certs": context.load_verify_locations,
+        "ssl_ca_data": lambda data: context.load_verify_locations(cadata=data),
+        "ssl_ca_path": lambda path: Path(path).stat(),
+        "ssl_keyfile": load_certificate,
+        "ssl_certfile": load_certificate,
+        "ssl_ciphers": context.set_ciphers,
+        "ssl_min_version": ssl.TLSVersion,
+    }
+    for name, value in options.items():
+        if "ocsp" in name:
+            raise _invalid(url, f"{name} cannot be set: redis-py has no OCSP for asyncio")
+        try:
+            checks.get(name, str)(value)
+        except (OSError, ValueError) as error:
+            raise _invalid(url, f"{name} cannot be used: {error}") from None
 
 
 def _parse_hosts(

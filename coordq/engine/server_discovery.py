@@ -80,9 +80,8 @@ class EmbeddedLocator:
     def __init__(self, address: RedisURL) -> None:
         from coordq.engine import embedded
 
-        path = Path(address.path).expanduser() if address.path else None
         self._ensure = embedded.ensure
-        self._handle = embedded.attach(path)
+        self._handle = embedded.attach(Path(address.path))
 
     def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
         """The server's socket."""

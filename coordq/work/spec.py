@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 NORMAL: Final = PRIORITIES.index("normal")
-MAX_ATTEMPTS: Final = 3
+MAX_ATTEMPTS: Final = 9
+"""The default. With the default backoff the last one starts after 127 to 255 s."""
 RESULT_TTL_S: Final = 600
 DEPENDS_ON_MAX: Final = 100
 """How many ids of parents a record holds; their number is counted elsewhere."""

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import traceback
+from pathlib import Path
+from urllib.parse import quote
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from redis.connection import parse_url
 
-from coordq.engine.redis_url import RedisURL, mask_password, parse
+from coordq.engine.redis_url import mask_password, parse
 from coordq.errors import InvalidName, InvalidURL
 
 SECRET = "s3cr3t"
@@ -16,8 +21,19 @@ def test_no_url_means_the_embedded_server(monkeypatch: pytest.MonkeyPatch) -> No
     """A bare checkout works without a setting."""
     monkeypatch.delenv("COORDQ_URL", raising=False)
 
-    assert parse() == RedisURL("embedded", "embedded://", "main", 0)
-    assert parse("").kind == "embedded"
+    assert parse() == parse("embedded://")
+    assert (parse().kind, parse().namespace, parse().shards) == ("embedded", "main", 0)
+
+
+def test_an_empty_url_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unset variable in a compose file must not mean a private server that no worker reads."""
+    with pytest.raises(InvalidURL, match="URL of Redis is empty"):
+        parse("")
+    monkeypatch.setenv("COORDQ_URL", "")
+
+    assert parse("redis://h").url == "redis://h"
+    with pytest.raises(InvalidURL, match="COORDQ_URL is empty"):
+        parse()
 
 
 def test_the_environment_names_url_and_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +80,7 @@ def test_our_own_parameters_do_not_go_to_redis_py() -> None:
 
 def test_an_embedded_address_may_have_a_path() -> None:
     """The path may start at the root or at the home directory."""
-    assert parse("embedded://").path == ""
+    assert parse("embedded://data").path == str(Path.cwd() / "data")
     assert parse("embedded:///tmp/a b").path == "/tmp/a b"
     assert parse("embedded://~/queue").path == "~/queue"
     assert parse("embedded:///tmp/q?ns=x").path == "/tmp/q"
@@ -128,6 +144,17 @@ def test_a_cluster_address_names_hosts() -> None:
         "rediss+sentinel://h/name?no_such_parameter=1",
         "embedded:///tmp?x=1",
         "fake://a?x=1",
+        "redis://:123#x@db/0",
+        "redis://:123?x@db/0",
+        "redis://h?ssl_cert_reqs=none",
+        "rediss://h?ssl_cert_reqs=sometimes",
+        "rediss+cluster://h?ssl_cert_reqs=sometimes",
+        "rediss://h?ssl_ca_certs=/no/such.pem",
+        "rediss://h?ssl_certfile=/no/such.pem",
+        "rediss://h?ssl_keyfile=/dev/null",
+        "rediss://h?ssl_ciphers=rot13",
+        "rediss://h?ssl_min_version=9",
+        "rediss://h?ssl_validate_ocsp=1",
     ],
 )
 def test_an_invalid_url_is_refused(url: str) -> None:
@@ -178,6 +205,10 @@ def test_a_password_is_never_shown(url: str) -> None:
         f"redis://user:{SECRET}@[host",
         f"redis://user:{SECRET}@host?nonsense=1",
         f"http://user:{SECRET}@host",
+        f"user:{SECRET}@host",
+        f"redis:/:{SECRET}@host",
+        f"redis://{SECRET}@host:port",
+        f"redis://:{SECRET}@host".encode(),
         f"redis+cluster://user:{SECRET}@",
         f"redis+sentinel://user:{SECRET}@host",
         f"redis+cluster://user:{SECRET}@host:x",
@@ -198,3 +229,36 @@ def test_masking_leaves_the_rest_readable() -> None:
     """One must see which server is meant."""
     assert mask_password("redis://user:pw@host:1/2?ns=a") == "redis://user:***@host:1/2?ns=a"
     assert mask_password("redis://host:1/2") == "redis://host:1/2"
+
+
+@pytest.mark.parametrize("url", ["rediss://h", "rediss+sentinel://h/m", "rediss+cluster://h"])
+def test_certificate_requirements_may_be_written_as_for_celery(url: str) -> None:
+    """Hosting providers print URLs with CERT_NONE."""
+    assert parse(f"{url}?ssl_cert_reqs=CERT_NONE") == parse(f"{url}?ssl_cert_reqs=none")
+
+
+PASSWORDS = st.lists(st.sampled_from([*"#/?@:&=[]", "123", SECRET]), min_size=1).map("".join)
+PASSWORD_PLACES = ("redis://:{}@db/0", "redis://user:{}@db:1", "redis://db:1?password={}x")
+
+
+@pytest.mark.parametrize("place", [*PASSWORD_PLACES, "redis+cluster://:{}@db"])
+@given(PASSWORDS)
+def test_no_password_leads_to_another_server_or_is_shown(place: str, password: str) -> None:
+    """Generated passwords are pasted into URLs without encoding."""
+    try:
+        address = parse(place.format(password))
+    except InvalidURL as error:
+        shown = f"{error} {error.facts}"
+    else:
+        shown = f"{address} {address!r}"
+        assert (address.hosts[0][0] if address.hosts else parse_url(address.url)["host"]) == "db"
+
+    assert SECRET not in shown
+
+
+@given(PASSWORDS)
+def test_an_encoded_password_arrives_as_it_is(password: str) -> None:
+    """The advice of the error message works."""
+    address = parse(f"redis://:{quote(password, safe='')}@db/0")
+
+    assert parse_url(address.url)["password"] == password

@@ -26,7 +26,7 @@ MakeServer = Callable[..., Server]
 
 @pytest.fixture
 def make_server(each_binary: Path) -> Iterator[MakeServer]:
-    """Makes servers of 6.2 and from PATH: their error texts inside a script differ."""
+    """Makes servers from the wheel and from PATH: their error texts inside a script differ."""
     with ExitStack() as stack:
 
         def made(**settings: str) -> Server:

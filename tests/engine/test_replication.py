@@ -23,7 +23,7 @@ pytestmark = pytest.mark.live
 
 @pytest.fixture(scope="module")
 def pair(each_binary: Path) -> Iterator[Pair]:
-    """A master and its replica: 6.2, and what is on PATH."""
+    """A master and its replica: the bundled server, and what is on PATH."""
     with Pair(each_binary) as pair:
         yield pair
 

@@ -1,14 +1,11 @@
-"""What the wheel carries, and that it works where there is no checkout."""
+"""What the wheel carries. scripts/check_install.py installs and uses it."""
 
 from __future__ import annotations
 
-import importlib.util
 import shutil
 import subprocess
 import sys
 import tomllib
-import venv
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from zipfile import ZipFile
@@ -20,21 +17,6 @@ import coordq
 ROOT = Path(__file__).resolve().parents[2]
 MOUNTED = {"coordq.lua": ROOT / "lua", "coordq.workers": ROOT / "workers"}
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "coordq", "lua", "workers")
-
-# Everything this program says comes from the wheel: the package, the Lua and the agents.
-END_TO_END = """
-import subprocess, sys
-from pathlib import Path
-import coordq
-
-agents = Path(coordq.__file__).parent / "workers"
-url = "embedded://" + sys.argv[1]
-with coordq.connect(url) as client:
-    handle = client.tasks.enqueue("echo", {"text": "from the wheel"})
-    command = [Path(sys.executable).with_name("coordq"), "worker", agents / "echo.py"]
-    subprocess.run([*command, "--url", url, "--burst"], check=True, timeout=120)
-    print(handle.result(timeout=120))
-"""
 
 
 def setting(*path: str) -> Any:
@@ -116,43 +98,6 @@ def test_the_wheel_brings_nothing_else(packed: set[str]) -> None:
     tops = {name.split("/")[0] for name in packed}
 
     assert tops == {"coordq", f"coordq-{coordq.__version__}.dist-info"}
-
-
-# ---------------------------------------------------------------- the wheel at work
-
-
-@pytest.fixture(scope="module")
-def empty_python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A Python with nothing installed but pip."""
-    if importlib.util.find_spec("ensurepip") is None:
-        pytest.skip("this Python has no ensurepip: install python3-venv")
-    folder = tmp_path_factory.mktemp("empty")
-    venv.create(folder, with_pip=True, symlinks=True)
-    python = folder / "bin" / "python"
-    probe = subprocess.run([*pip(python), "click"], capture_output=True, text=True, check=False)
-    if probe.returncode != 0:
-        pytest.skip(f"pip cannot fetch packages here: {probe.stderr.strip().splitlines()[-1]}")
-    yield python
-    shutil.rmtree(folder)
-
-
-@pytest.mark.slow
-@pytest.mark.live
-@pytest.mark.timeout(300)
-def test_a_task_runs_from_the_wheel_alone(
-    wheel: Path, empty_python: Path, tmp_path: Path, server_binary: Path
-) -> None:
-    """Installed where no checkout is: embedded Redis, an agent that came along, a result."""
-    assert server_binary
-    run(*pip(empty_python), "-c", ROOT / "constraints.txt", wheel)
-    output = run(empty_python, "-I", "-c", END_TO_END, tmp_path / "redis", cwd=tmp_path)
-
-    assert output.splitlines()[-1] == "from the wheel"
-
-
-def pip(python: Path) -> list[str | Path]:
-    """How to install something into that Python."""
-    return [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
 
 
 def run(*command: str | Path, cwd: Path | None = None) -> str:

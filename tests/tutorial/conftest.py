@@ -11,6 +11,7 @@ import asyncio
 import importlib.util
 import inspect
 import os
+import re
 import secrets
 import subprocess
 import sys
@@ -57,11 +58,14 @@ class Shell:
         )
 
     def __call__(self, *args: str, code: int = 0) -> str:
-        """Runs a command, checks that it exits with `code`, and returns its output."""
+        """Runs a command, checks that it exits with `code`, and returns its output.
+
+        The line on stderr in which `coordq enqueue` names its Redis is left out.
+        """
         process = self.start(*args)
         output, _ = process.communicate(timeout=120)
         assert process.returncode == code, output
-        return output.strip()
+        return re.sub(r"\Acoordq: Redis \S+, namespace .*\n", "", output).strip()
 
 
 @pytest.fixture(scope="module")

@@ -64,7 +64,7 @@ pytestmark = pytest.mark.usefixtures("worker")
 
 
 def test_a_task_that_raises_is_retried(client: Client) -> None:
-    """Each exception uses one of `max_attempts`, 3 by default. `backoff` sets the delay."""
+    """Each exception uses one of `max_attempts`, 9 by default. `backoff` sets the delay."""
     assert client.tasks.run("flaky", wait_timeout=60) == 3
 
 

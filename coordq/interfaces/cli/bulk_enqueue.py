@@ -95,7 +95,8 @@ def enqueue_file(
     """
     from coordq.client.task_builder import TaskBuilder
 
-    with _open(path) as file, cli.connect() as client:
+    with _open(path) as file:
+        client = cli.client
         parser = LineParser(name, options, TaskBuilder(client.engine.shards))
         parser.builder.build(name or "any", {}, options)  # raises errors of common options once
         checked = _check(file, parser)

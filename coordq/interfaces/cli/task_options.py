@@ -15,7 +15,7 @@ arguments_options = option_group(
 execution_options = option_group(
     option("--queue -q NAME", "Default: the queue named default."),
     option("--priority", choices=("critical", "high", "normal", "low")),
-    option("--max-attempts N", "Default: 3.", type=int),
+    option("--max-attempts N", "Default: 9, within two to four minutes.", type=int),
     option("--backoff", "Delays between attempts, such as 1s,10s,5m.", type=DURATIONS),
     option("--timeout", "Time limit of one attempt.", type=DURATION),
     option("--expires", "Make it a dead letter if it has not started by then.", type=DURATION),

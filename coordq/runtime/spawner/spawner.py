@@ -79,7 +79,7 @@ class Spawner:
             remote_commands.listen(engine, 0, worker=inbox_name(name), handle=self._commands.handle)
         )
         names = ", ".join(f"{group.name} ({group.spec.size})" for group in self._groups.values())
-        _log.info("started: pid %d, groups %s", os.getpid(), names)
+        _log.info("started: pid %d, groups %s, Redis %s", os.getpid(), names, engine.address)
         for group in self._groups.values():
             group.resize(group.spec.size)
         await self._changes.wait_until(self._is_finished)

@@ -61,7 +61,7 @@ class Supervisor:
         self._health = HealthServer(self._health_status, {"/backlog": BacklogEndpoint(engine).page})
         await self._health.start(self._settings.health_host, self._settings.health_port, log=_log)
         self._watch_signals()
-        _log.info("started: pid %d", os.getpid())
+        _log.info("started: pid %d, Redis %s", os.getpid(), engine.address)
         self._tasks.start(self._election.run())
         await self._stopping.wait()
         failed = self._failed

@@ -136,7 +136,12 @@ class Worker:
         self._loops.start(detector.run())
         if settings.reload:
             self._loops.start(reload.watch(settings.targets, self._files, self._on_reload))
-        _log.info("started: pid %d, %d children", os.getpid(), settings.processes)
+        _log.info(
+            "started: pid %d, %d children, Redis %s",
+            os.getpid(),
+            settings.processes,
+            self._engine.address,
+        )
 
     def _on_failure(self, error: BaseException) -> None:
         """Stop the worker when one of its loops fails, rather than go on without it."""

@@ -27,7 +27,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.decorator import BatchDecorator, TaskDecorator
 from coordq.work.handlers.handler import Handler, Isolation
 from coordq.work.handlers.injection import Dependency
-from coordq.work.handlers.listener import MAX_DELIVERIES, VISIBILITY_S, Listener, make_listener
+from coordq.work.handlers.listener import VISIBILITY_S, Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import DEFAULTS
@@ -226,7 +226,7 @@ class Agent:
         ordered: bool = False,
         concurrency: int | None = None,
         visibility_timeout: float | timedelta = VISIBILITY_S,
-        max_deliveries: int = MAX_DELIVERIES,
+        max_deliveries: int | None = None,
         timeout: float | timedelta = 0,
         backoff: Backoff | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] = (),
@@ -244,7 +244,7 @@ class Agent:
         concurrency: how many at once in one worker process; None: as many as it has room for.
         visibility_timeout: seconds after which another worker gets the message if the first one
             stops responding.
-        max_deliveries: after so many tries a message is a dead letter.
+        max_deliveries: tries before a message is a dead letter. Default: 9; in a mailbox 5.
         timeout: of one run, in seconds; 0: none. backoff, retry_on, no_retry_on: as for a task.
 
         Returns the function unchanged. Raises InvalidAgent.

@@ -64,7 +64,7 @@ def _write_ms(seconds: float) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """A retry policy. `Backoff()` is exponential: about 1, 2, 4, ... up to 600 s, full jitter.
+    """A retry policy. `Backoff()` is exponential: about 1, 2, 4, ... up to 600 s, equal jitter.
 
     `base`, `step`, `max` and `delays` are seconds (or timedeltas). Only linear uses `step`, only
     exponential `factor`, only steps `delays`. Raises InvalidOption for values that are not finite,
@@ -74,7 +74,7 @@ class Backoff:
     base: float = 1.0
     factor: float = 2.0
     max: float = 600.0
-    jitter: Jitter = "full"
+    jitter: Jitter = "equal"
     kind: Kind = "exponential"
     step: float = 0.0
     delays: tuple[float, ...] = ()
@@ -130,7 +130,7 @@ class Backoff:
         *,
         factor: float = 2.0,
         max: Seconds = 600.0,  # noqa: A002 - the name that everybody tries first
-        jitter: Jitter = "full",
+        jitter: Jitter = "equal",
     ) -> Backoff:
         """Each delay is `factor` times the one before, from `base` up to `max` seconds."""
         return cls(_seconds("base", base), factor, _seconds("max", max), jitter)
@@ -142,7 +142,7 @@ class Backoff:
         *,
         step: Seconds = 1.0,
         max: Seconds = 600.0,  # noqa: A002 - as in exponential
-        jitter: Jitter = "full",
+        jitter: Jitter = "equal",
     ) -> Backoff:
         """Each delay is `step` seconds longer than the one before, from `base` up to `max`."""
         ceiling = _seconds("max", max)

@@ -23,6 +23,7 @@ from coordq.number_validation import whole
 from coordq.topics import check_pattern
 from coordq.work.handlers.handler import Handler
 from coordq.work.options import DEFAULTS, to_seconds
+from coordq.work.spec import MAX_ATTEMPTS
 
 if TYPE_CHECKING:
     from coordq.work.handlers.agent import Agent
@@ -30,7 +31,8 @@ if TYPE_CHECKING:
 BODY_PARAMETER: Final = "body"
 """The parameter that takes the whole body of a message."""
 VISIBILITY_S: Final = 30.0
-MAX_DELIVERIES: Final = 5
+MAILBOX_DELIVERIES: Final = 5
+"""Fewer than the attempts of a task, because a sender may wait for the answer or the error."""
 CONCURRENCY_MAX: Final = 1000
 DELIVERIES_MAX: Final = 1000
 
@@ -65,12 +67,14 @@ class Listener(Handler):
         ordered: Any = False,
         concurrency: Any = None,
         visibility: Any = VISIBILITY_S,
-        max_deliveries: Any = MAX_DELIVERIES,
+        max_deliveries: Any = None,
         names: Mapping[str, Any] | None = None,
         retry_on: tuple[type[Exception], ...] = (),
         no_retry_on: tuple[type[Exception], ...] = (),
         **options: Any,
     ) -> None:
+        if max_deliveries is None:
+            max_deliveries = MAX_ATTEMPTS if patterns else MAILBOX_DELIVERIES
         super().__init__(
             agent,
             fn,

@@ -42,7 +42,7 @@ from tests.work.shard_client import ShardClient
 
 @pytest.fixture
 def full(each_binary: Path, namespace: str) -> Iterator[ShardClient]:
-    """A full server, of 6.2 and of the version on PATH: they decide by different code."""
+    """A full server, from the wheel and from PATH: they decide by different code."""
     with (
         Server(each_binary, maxmemory_policy="noeviction") as server,
         open_engine(server.url, namespace=namespace) as engine,

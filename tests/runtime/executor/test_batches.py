@@ -156,7 +156,7 @@ def test_one_exception_fails_all_tasks_of_the_batch() -> None:
         raise ValueError(f"no {n[0]}")
 
     agent, task = batched(fail)
-    claims = [claim_of(task, n=1, attempt=attempt) for attempt in (1, 2, 3)]
+    claims = [claim_of(task, n=1, attempt=attempt) for attempt in (1, 8, 9)]
     outcomes = ends(agent, claims)
 
     assert [one and one.kind for one in outcomes] == ["retry", "retry", "failed"]

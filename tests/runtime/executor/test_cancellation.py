@@ -44,7 +44,7 @@ def test_async_handler_is_cancelled_at_its_timeout_and_retried() -> None:
     assert (late.kind, error_of(late)["reason"]) == ("retry", "timeout")
     assert "20ms" in error_of(late)["message"]
     assert log == ["cleaned up"]
-    assert end_of(slow, timeout_ms=20, attempt=3).kind == "failed"
+    assert end_of(slow, timeout_ms=20, attempt=9).kind == "failed"
 
 
 def test_timeout_of_the_task_applies_if_the_producer_gave_none() -> None:

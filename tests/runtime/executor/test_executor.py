@@ -168,15 +168,26 @@ def test_exception_is_retried_after_the_backoff() -> None:
     again = end_of(fail)
     error = error_of(again)
 
-    assert (again.kind, again.delay_ms) == ("retry", 500)
+    assert (again.kind, again.delay_ms) == ("retry", 750)
     assert (error["type"], error["message"], error["reason"]) == ("ValueError", "no", "exception")
     assert 'raise ValueError("no")' in error["traceback"]
     assert "coordq/runtime" not in error["traceback"]
 
 
 def test_last_attempt_ends_as_a_dead_letter() -> None:
-    """There are three attempts by default."""
-    assert [end_of(fail, attempt=n).kind for n in (1, 2, 3)] == ["retry", "retry", "failed"]
+    """There are nine attempts by default."""
+    assert [end_of(fail, attempt=n).kind for n in (1, 8, 9)] == ["retry", "retry", "failed"]
+
+
+def test_default_retries_outlive_an_outage_of_two_minutes() -> None:
+    """Even with the shortest delays that jitter allows; and a bug shows within five minutes."""
+    agent, task = agent_of(fail)
+    backoff = Backoff()
+    ends = [outcome_of(agent, claim_of(task, attempt=n), chance=lambda: 0.0) for n in range(1, 20)]
+    retried = range(1, 1 + [end.kind for end in ends].index("failed"))
+
+    assert sum(ends[n - 1].delay_ms for n in retried) > 120_000
+    assert sum(backoff.ceiling(n) for n in retried) < 300
 
 
 def test_options_of_the_producer_override_those_of_the_task() -> None:
@@ -201,7 +212,7 @@ def test_exception_in_no_retry_on_ends_the_task() -> None:
 @pytest.mark.parametrize(
     ("signal", "kind", "delay_ms", "reason"),
     [
-        (Retry(), "retry", 500, "exception"),
+        (Retry(), "retry", 750, "exception"),
         (Retry(9), "retry", 9000, "exception"),
         (Retry(9, "rate limit"), "retry", 9000, "exception: rate limit"),
         (Snooze(3), "snooze", 3000, None),
@@ -235,7 +246,7 @@ def test_retry_on_the_last_attempt_ends_as_a_dead_letter() -> None:
     async def later() -> None:
         raise Snooze(1)
 
-    assert end_of(again, attempt=3).kind == "failed"
+    assert end_of(again, attempt=9).kind == "failed"
     assert end_of(later, attempt=99).kind == "snooze"
 
 

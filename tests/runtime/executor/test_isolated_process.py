@@ -210,7 +210,7 @@ def test_crash_of_the_process_is_a_failure_of_the_task(agent: Agent, how: str, r
     end = outcome_of(agent, claim_of("dies", how=how))
 
     assert (end.kind, error_of(end)["reason"]) == ("retry", reason)
-    assert outcome_of(agent, claim_of("dies", how=how, attempt=3)).kind == "failed"
+    assert outcome_of(agent, claim_of("dies", how=how, attempt=9)).kind == "failed"
 
 
 def test_process_is_killed_at_its_timeout_with_all_its_children(

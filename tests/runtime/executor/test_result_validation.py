@@ -37,7 +37,7 @@ PAIR = """
             file.write(line + "\\n")
         return len(Path(path).read_text().splitlines())
 
-    @writer.task(validate_by="critic", backoff=Backoff(base=0.01))
+    @writer.task(validate_by="critic", max_attempts=3, backoff=Backoff(base=0.01))
     async def write(ctx: Context, path: str, good_from: int = 1) -> dict:
         turn = note(path, f"{ctx.attempt} {ctx.state}")
         await ctx.checkpoint(f"after {turn}")

@@ -326,7 +326,7 @@ class QueueMachine(ModelMachine):
 
 @pytest.fixture(scope="module")
 def server_url(each_binary: Path) -> Iterator[str]:
-    """Redis 6.2, which embedded:// runs, and the server on PATH."""
+    """Valkey 9, which embedded:// runs, and the server on PATH."""
     with Server(each_binary) as server:
         yield server.url
 

@@ -99,7 +99,9 @@ def test_an_encoded_policy_fits_into_the_record(backoff: Backoff) -> None:
 
 def test_unused_fields_do_not_matter() -> None:
     """Policies that behave alike are equal."""
-    assert Backoff(base=5, factor=7, max=9, step=3, kind="fixed") == Backoff.fixed(5, jitter="full")
+    assert Backoff(base=5, factor=7, max=9, step=3, kind="fixed") == Backoff.fixed(
+        5, jitter="equal"
+    )
 
 
 @pytest.mark.parametrize(

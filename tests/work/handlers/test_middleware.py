@@ -130,7 +130,7 @@ def test_retries_and_dead_letters_call_hooks() -> None:
 
     told = [line for line in log if "on_" in line]
     assert told == [
-        "m on_retry ValueError 0.5",
+        "m on_retry ValueError 0.75",
         "m on_dead_letter exception",
         "m on_dead_letter invalid-arguments",
     ]

@@ -215,7 +215,7 @@ def test_it_is_a_dead_letter(shard: ShardClient, reason: str) -> None:
 
     sentence = explain(shard, task_id)
 
-    assert sentence.startswith(f"It is a dead letter ({reason}) after 1 of 3 attempts")
+    assert sentence.startswith(f"It is a dead letter ({reason}) after 1 of 9 attempts")
     assert f"coordq dead-letter requeue {task_id}" in sentence
 
 

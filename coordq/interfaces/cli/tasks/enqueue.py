@@ -64,6 +64,7 @@ def enqueue_command(
         from coordq.interfaces.cli.bulk_enqueue import enqueue_file
 
         enqueue_file(cli, file, name=name, options=options, skip_invalid=skip_invalid)
+        _print_server(cli)
         return
     if name is None:
         raise click.UsageError("Missing argument 'NAME': which task?")
@@ -71,6 +72,7 @@ def enqueue_command(
         raise click.UsageError("--skip-invalid needs --file.")
     arguments = read_arguments(pairs, args)
     handle = cli.client.tasks.enqueue(name, arguments, **options)
+    _print_server(cli)
     answer: dict[str, Any] = {"id": handle.id, "created": handle.created}
     if wait or wait_timeout is not None:
         with explaining_wait(cli, why_task_waits, handle.id):
@@ -80,3 +82,9 @@ def enqueue_command(
     if not handle.created and not cli.json:
         print_text("coordq: a task with this key or id exists already; this is its id.", err=True)
     cli.print(answer, handle.id)
+
+
+def _print_server(cli: GlobalOptions) -> None:
+    """Name the Redis in use: a task in another one than the workers' waits for ever."""
+    if not cli.json:
+        print_text(f"coordq: Redis {cli.client.engine.address}", err=True)

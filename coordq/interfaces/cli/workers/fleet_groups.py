@@ -76,7 +76,7 @@ def _settings(
     return FleetSettings(
         fleet=check_short_name("fleet", name) if name else fleet.name or host_name(),
         folder=file.resolve().parent,
-        url=cli.url or fleet.url,
+        url=fleet.url if cli.url is None else cli.url,
         namespace=cli.namespace or fleet.namespace,
         log_format=log_format,
         log_level=log_level,
