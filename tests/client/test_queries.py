@@ -259,7 +259,7 @@ def test_events_of_all_shards_are_followed(sharded_url: str) -> None:
 
 def test_an_invalid_stream_position_is_refused_at_once(client: Client) -> None:
     """The error is raised at the call, before the iterator is used."""
-    with pytest.raises(InvalidOption, match="no position in the event stream"):
+    with pytest.raises(InvalidOption, match="not a position in the event stream"):
         client.events(after="yesterday")
 
 
