@@ -7,17 +7,19 @@ poll for all. So a follower that is slow or gone costs nothing, and nothing pile
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from coordq.blocking_waits import check_may_wait
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.concurrency import Lock, lock_scope, sleep
 from coordq.client.completion import CompletionKind
-from coordq.client.operations.follow import FollowKind
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
+
+if TYPE_CHECKING:
+    from coordq.client.operations.follow import FollowKind
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2

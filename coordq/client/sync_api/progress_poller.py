@@ -8,17 +8,19 @@ poll for all. So a follower that is slow or gone costs nothing, and nothing pile
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from coordq.blocking_waits import check_may_wait
 from coordq.client.completion import CompletionKind
-from coordq.client.operations.follow import FollowKind
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.concurrency import Lock, lock_scope, sleep
 from coordq.clock import monotonic
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError
+
+if TYPE_CHECKING:
+    from coordq.client.operations.follow import FollowKind
 
 T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.2
