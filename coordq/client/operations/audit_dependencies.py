@@ -12,6 +12,7 @@ from typing import Final
 
 from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import keys
+from coordq.errors import UnrecognizedData
 from coordq.work.audit.checks import Suspect, sort_keys
 from coordq.work.audit.dependencies import (
     DependencyEdges,
@@ -104,7 +105,10 @@ class DependencyAudit:
             return True
         if record is not None:
             return may_notify_children(record)
-        state = yield self._command("HGET", keys.flow(self._root, parent), "state")
+        try:
+            state = yield self._command("HGET", keys.flow(self._root, parent), "state")
+        except UnrecognizedData:
+            return None
         return None if state is None else state in {b"building", b"staged"}
 
     def _read_list(self, parent: str, read: EdgeReader) -> Operation[None]:
