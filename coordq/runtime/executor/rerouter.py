@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq import clock
-from coordq.errors import CoordqError, InvalidArguments
+from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.runtime.executor import outcomes
 from coordq.work.explain_task import can_claim
 from coordq.work.finish import TaskOutcome
@@ -55,6 +55,8 @@ class Rerouter:
         try:
             task = (await self._engine.run(get_task(claim.id))).task
             workers = await self._live_workers()
+        except UnrecognizedData:  # no version can read it
+            return outcomes.invalid_arguments(claim, error)
         except CoordqError as failure:
             _log.warning("task %s: cannot look for other versions: %s", claim.id, failure)
             return outcomes.snoozed(claim, DELAYS_S[0])
