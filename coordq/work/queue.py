@@ -188,21 +188,22 @@ def purge_queue(shard: int, name: str, *, limit: int = 500) -> Call[tuple[int, b
     )
 
 
-def get_namespace_stats(shard: int) -> Call[NamespaceStats]:
-    """Statistics of one shard."""
-    return Call("work/get_namespace_stats", shard, (), _read_stats)
+def get_namespace_stats(shard: int, *, skip_unreadable: bool = False) -> Call[NamespaceStats]:
+    """Statistics of one shard. A bad queue raises UnrecognizedData, or is logged and skipped."""
+    return Call(
+        "work/get_namespace_stats",
+        shard,
+        (),
+        lambda reply: _read_stats(reply, skip=skip_unreadable),
+    )
 
 
-def _read_stats(reply: Any) -> NamespaceStats:
+def _read_stats(reply: Any, *, skip: bool) -> NamespaceStats:
     queues, running, due, dead, done, workers, now_ms = reply
+    names = [name.decode(errors="replace") for name in queues[::3]]
+    rows = zip(names, queues[1::3], queues[2::3], strict=True)
     return NamespaceStats(
-        tuple(
-            read_each(
-                "queue",
-                lambda name, *rest: read_queue(name.decode(), *rest),
-                (queues[at : at + 3] for at in range(0, len(queues), 3)),
-            )
-        ),
+        tuple(read_each("queue", read_queue, rows) if skip else (read_queue(*row) for row in rows)),
         int(running),
         int(due),
         int(dead),

@@ -12,7 +12,6 @@ from typing import Final
 
 from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import keys
-from coordq.errors import UnrecognizedData
 from coordq.work.audit.checks import Suspect, sort_keys
 from coordq.work.audit.dependencies import (
     DependencyEdges,
@@ -105,10 +104,10 @@ class DependencyAudit:
             return True
         if record is not None:
             return may_notify_children(record)
-        try:
-            state = yield self._command("HGET", keys.flow(self._root, parent), "state")
-        except UnrecognizedData:
+        key = keys.flow(self._root, parent)
+        if (yield self._command("TYPE", key)) not in {b"hash", "hash"}:
             return None
+        state = yield self._command("HGET", key, "state")
         return None if state is None else state in {b"building", b"staged"}
 
     def _read_list(self, parent: str, read: EdgeReader) -> Operation[None]:

@@ -12,17 +12,19 @@ def read_stats(shards: int) -> Operation[NamespaceStats]:
     """Reads queues, counters and live workers, summed over all shards."""
     parts = []
     for shard in range(shards):
-        part: NamespaceStats = yield queues.get_namespace_stats(shard)
+        part: NamespaceStats = yield queues.get_namespace_stats(shard, skip_unreadable=True)
         parts.append(part)
     return queues.merge_stats(parts)
 
 
 def get_queue(shards: int, name: str) -> Operation[Queue]:
-    """Reads one queue. Raises QueueNotFound."""
+    """Reads one queue. Raises QueueNotFound, UnrecognizedData."""
     stats = yield from read_stats(shards)
     for queue in stats.queues:
         if queue.name == name:
             return queue
+    for shard in range(shards):  # it may have been skipped: then this raises the reason
+        yield queues.get_namespace_stats(shard)
     names = ", ".join(queue.name for queue in stats.queues) or "none yet"
     raise QueueNotFound(f"There is no queue {name!r}; there are: {names}.", queue=name)
 

@@ -84,7 +84,9 @@ class Rerouter:
         async with self._lock:
             if self._valid_until < asked:
                 began = clock.monotonic()
-                workers = (await self._engine.run(get_namespace_stats(0))).workers
+                workers = (
+                    await self._engine.run(get_namespace_stats(0, skip_unreadable=True))
+                ).workers
                 self._workers = [one for one in workers if one.info.get("state") != "draining"]
                 self._valid_until = began + CACHE_S_PER_WORKER * len(workers)
         return self._workers

@@ -107,7 +107,7 @@ class RedisGateway:
         """The queues and workers; None if Redis does not answer."""
         try:
             parts = [
-                await self._engine.run(queue.get_namespace_stats(shard))
+                await self._engine.run(queue.get_namespace_stats(shard, skip_unreadable=True))
                 for shard in range(self._engine.shards)
             ]
         except CoordqError as error:

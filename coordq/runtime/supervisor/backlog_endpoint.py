@@ -30,7 +30,10 @@ class BacklogEndpoint:
         wanted = {name for text in query.get("queue", []) for name in text.split(",") if name}
         shards = range(self._engine.shards)
         seen = work_queue.merge_stats(
-            [await self._engine.run(work_queue.get_namespace_stats(shard)) for shard in shards]
+            [
+                await self._engine.run(work_queue.get_namespace_stats(shard, skip_unreadable=True))
+                for shard in shards
+            ]
         )
         chosen = [queue for queue in seen.queues if not wanted or queue.name in wanted]
         return {**measure(chosen), "queues": {queue.name: measure([queue]) for queue in chosen}}

@@ -18,7 +18,7 @@ async def read_counters(term: LeadershipTerm) -> CounterSnapshot:
     queues = [
         queue
         for shard in range(term.shards)
-        for queue in (await term.run(get_namespace_stats(shard))).queues
+        for queue in (await term.run(get_namespace_stats(shard, skip_unreadable=True))).queues
     ]
     return CounterSnapshot(
         enqueued=sum(queue.enqueued for queue in queues),
