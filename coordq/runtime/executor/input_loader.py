@@ -15,7 +15,7 @@ from coordq.background_tasks import BackgroundTasks
 from coordq.client.operations.tasks import by_shard
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidArguments
+from coordq.errors import InvalidArguments, UnrecognizedData
 from coordq.ids import shard_of
 from coordq.stored_data import (
     READ_ERRORS,
@@ -104,7 +104,7 @@ def _with_state(one: Waiting, kept: dict[str, dict[str, bytes]]) -> Waiting:
         return replace(claim, saved_state=read_saved_state(kept[claim.id])), answer
     except READ_ERRORS as error:
         if not answer.done():
-            answer.set_result(replace(claim, unreadable=f"its saved state: {error!r:.200}"))
+            answer.set_exception(UnrecognizedData(f"its saved state: {error!r:.200}", id=claim.id))
         return one
 
 
@@ -126,4 +126,4 @@ def _advance(
     except InvalidArguments as error:
         answer.set_exception(error)
     except Exception as error:  # noqa: BLE001 - it must not harm the others of the batch
-        answer.set_result(replace(claim, unreadable=f"its arguments: {error!r:.200}"))
+        answer.set_exception(UnrecognizedData(f"its arguments: {error!r:.200}", id=claim.id))

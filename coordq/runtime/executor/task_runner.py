@@ -137,10 +137,10 @@ class TaskRunner:
         except InvalidArguments as error:
             return self._finish(active, await self._executor.refuse(claim, error), commit)
         except Exception as error:  # noqa: BLE001 - the task must not be held for ever
+            if isinstance(error, UnrecognizedData) and error.facts.get("id") == claim.id:
+                return self._fail_unreadable(active, str(error), commit)
             _log.error("task %s (%s): loading its inputs failed: %s", claim.id, claim.name, error)
             return self._finish(active, snoozed(claim, INPUTS_RETRY_S), commit)
-        if active.claim.unreadable:
-            return self._fail_unreadable(active, active.claim.unreadable, commit)
         if claim.crashes >= SUSPECT_CRASHES:
             return await self._run_suspect(active, commit)
         self._pacer.start(lambda: self._start_handler(active, commit))
