@@ -75,7 +75,7 @@ async def fail() -> None:
     raise ValueError
 with coordq.connect() as client:
     fail.enqueue(client)
-    coordq.testing.run_worker(client, agent)
+    coordq.testing.run_burst(client, agent)
 assert len(events) == 1
 """,
 }
