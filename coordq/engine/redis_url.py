@@ -13,6 +13,7 @@ coordq's own query parameters are `ns` (namespace) and `shards`. redis-py gets t
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -39,6 +40,8 @@ _QUERY_SECRET: Final = re.compile(r"(password=).*", re.DOTALL | re.IGNORECASE)
 _ENCODE: Final = "in a user name or password, write # / ? @ & [ ] as %23 %2F %3F %40 %26 %5B %5D"
 _FIXED_OPTIONS: Final = ("protocol", "decode_responses", "encoding", "encoding_errors")
 """Options of a redis-py connection that coordq needs as they are."""
+_OBJECT_OPTIONS: Final = ("retry", "credential_provider", "redis_connect_func", "parser_class")
+"""Options that take Python objects, which a URL cannot hold."""
 SCHEMES: Final = ("embedded", *sorted(_SINGLE_SERVER), *_SEVERAL_HOSTS, "fake")
 
 
@@ -65,6 +68,11 @@ class RedisURL:
     def shown(self) -> str:
         """The URL with its password hidden."""
         return mask_password(self.url)
+
+    @property
+    def with_shards(self) -> str:
+        """The URL for another process, to which it means the same whatever its settings are."""
+        return f"{self.url}{'&' if '?' in self.url else '?'}shards={self.shards}"
 
     def __str__(self) -> str:
         """Server and namespace, for logs."""
@@ -98,7 +106,7 @@ def parse(url: str | None = None, *, namespace: str | None = None) -> RedisURL:
     except (ValueError, TypeError) as error:
         # the error may quote a part of the password
         has_password = mask_password(url) != url
-        why = f"check its port and parameters, and {_ENCODE}" if has_password else str(error)
+        why = f"check its host, port and parameters, and {_ENCODE}" if has_password else str(error)
         raise _invalid(url, why) from None
 
 
@@ -179,16 +187,29 @@ def _check_single_server(url: str, without_own: str, path: str) -> None:
     if path.strip("/") and not path.strip("/").isdigit():
         raise _invalid(url, f"{path!r} is not the number of a database")
     options: dict[str, Any] = dict(parse_url(without_own))
+    # `redis://:$PASSWORD@$HOST` with an unset variable; a bare `redis://` means localhost
+    if urlsplit(url).netloc and not options.keys() & {"host", "path"}:
+        raise _invalid(url, "it names no host")
+    _check_host(options.get("host", ""))
     _check_options(url, options.pop("connection_class", Connection), options)
+
+
+def _check_host(host: str) -> None:
+    try:
+        host.encode("idna")  # as a socket does
+    except UnicodeError:
+        raise ValueError(f"a part of the host name {host!r} is empty or too long") from None
 
 
 def _check_options(url: str, connection: Callable[..., object], options: dict[str, Any]) -> None:
     """Refuse options that a connection cannot have, before the first connection is made."""
     from redis import RedisError
 
-    for name in _FIXED_OPTIONS:
-        if name in options:
+    for name, value in options.items():
+        if name in _FIXED_OPTIONS or name in _OBJECT_OPTIONS:
             raise _invalid(url, f"{name} cannot be set")
+        if name in {"socket_timeout", "socket_connect_timeout"} and not 0 < value < math.inf:
+            raise _invalid(url, f"{name} must be a number of seconds above 0")
     try:
         connection(**options)
     except TypeError as error:
@@ -277,6 +298,7 @@ def _host(text: str, port: int) -> tuple[str, int]:
         host, separator, number = text.partition(":")
     if not host:
         raise ValueError(f"{text!r} names no host")
+    _check_host(host)
     if separator:
         port = int(number)
     if not 0 < port < 65536:  # noqa: PLR2004 - 16 bits
