@@ -12,6 +12,7 @@ from typing import Any
 
 from coordq.background_tasks import BackgroundTasks
 from coordq.runtime.executor.child_main import ChildMain
+from coordq.runtime.executor.containment.event_loop import run_until_done
 from coordq.runtime.worker.child_process import ChildProcess
 from coordq.runtime.worker.ipc import IPCConnection
 from coordq.runtime.worker.settings import WorkerSettings
@@ -38,9 +39,9 @@ class ChildThread(ChildProcess):
         def run() -> None:
             code = 1
             try:
-                with closing(table), theirs:
+                with closing(table), theirs, asyncio.Runner() as runner:
                     main = _ThreadMain(settings, name=child.name, claim_table=table, agents=agents)
-                    code = asyncio.run(main.run(theirs))
+                    code = run_until_done(runner.get_loop(), main.run(theirs))
             finally:
                 child._exited(code)
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -43,6 +44,11 @@ def isolated() -> int:
     return os.getpid()
 
 
+@agent.task(max_attempts=1)
+async def exiting() -> None:
+    await asyncio.create_task(asyncio.to_thread(sys.exit, 3))
+
+
 @agent.on()
 async def greet(name: str) -> str:
     return f"hello {name}"
@@ -70,6 +76,15 @@ def test_a_burst_runs_what_is_ready_and_what_follows(any_client: Client) -> None
     assert (summed.get().result, later.get().state) == (18, "scheduled")
     with pytest.raises(TaskFailed, match="ZeroDivisionError"):
         failed.result()
+
+
+def test_exit_in_an_asyncio_task_fails_its_task_only(client: Client) -> None:
+    """As in a real child, it does not stop the event loop."""
+    handle = exiting.enqueue(client)
+    run_burst(client, agent)
+
+    with pytest.raises(TaskFailed, match="SystemExit"):
+        handle.result(0)
 
 
 def test_it_is_a_whole_worker(any_client: Client) -> None:

@@ -16,6 +16,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import Any, Final
 
 from coordq import blocking_waits, clock
@@ -54,6 +55,7 @@ from coordq.runtime.worker.ipc import IPCConnection, Message
 from coordq.runtime.worker.recycling import RecyclingLimits
 from coordq.runtime.worker.settings import CLAIMANTS, WorkerSettings
 from coordq.runtime.worker.shared_claim_table import CounterField, SharedClaimTable
+from coordq.settings import get as get_setting
 from coordq.work.handlers.agent import Agent
 from coordq.work.heartbeat import release
 from coordq.work.schedules.declared import declared_schedules
@@ -447,9 +449,10 @@ def main(argv: list[str]) -> int:
         # Python compares compiled files by second and size: two saves within a second look alike
         sys.dont_write_bytecode = True
     try:
-        agents = load(settings.targets).agents
+        agents = _load_agents(settings)
     except CoordqError as error:
         ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
+        limit_exit(1)  # the import may have started threads before it failed
         return 1
     claim_table = SharedClaimTable.attach(table_fd)
     blocking_waits.served_namespaces.add(
@@ -462,6 +465,22 @@ def main(argv: list[str]) -> int:
         return await child.run(sock)
 
     return _run_to_exit(run())
+
+
+def _load_agents(settings: WorkerSettings) -> list[Agent]:
+    """Import the application, and warn if it chooses a Redis then, as with `load_dotenv()`."""
+    working_directory.at_import = str(Path.cwd())
+    before = {name: get_setting(name) for name in ("URL", "NAMESPACE")}
+    agents = load(settings.targets).agents
+    for name, value in before.items():
+        if get_setting(name) != value:
+            _log.warning(
+                "the application sets COORDQ_%s when it is imported, which is too late: "
+                "this worker uses %s. Set it before the worker starts",
+                name,
+                parse(settings.url, namespace=settings.namespace),
+            )
+    return agents
 
 
 def _run_to_exit(work: Coroutine[Any, Any, int]) -> int:

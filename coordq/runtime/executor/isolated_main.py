@@ -158,6 +158,11 @@ def _run_and_report(
             pipe.send(*(_outcome_message(outcome) if outcome else ("lost",)))
 
 
+def _change_directory(folder: str) -> None:
+    with contextlib.suppress(OSError):  # a deploy may have removed it
+        os.chdir(folder)
+
+
 def main() -> None:
     """Run the one task that the worker sends over the inherited socket."""
     sock = socket.socket(fileno=int(sys.argv[1]))
@@ -170,13 +175,13 @@ def main() -> None:
     BackgroundTasks.start_thread(_die_with_worker, sock)
     pipe = _ParentPipe(sock)
     sys.path[:] = job["path"]
-    with contextlib.suppress(OSError):  # a deploy may have removed it
-        os.chdir(job["cwd"])
+    _change_directory(job["import_cwd"])
     try:
         handler = _load(job["targets"], _claim(job).name)
     except CoordqError as error:
         pipe.send("unloadable", str(error))
         return
+    _change_directory(job["cwd"])
     if handler.is_async:
         _run_and_report(job, pipe, handler, ThreadPool(THREADS))
         return

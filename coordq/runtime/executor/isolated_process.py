@@ -29,6 +29,7 @@ from coordq.errors import InvalidAgent
 from coordq.progress import read_progress
 from coordq.runtime import logs
 from coordq.runtime.executor.containment import forks
+from coordq.runtime.executor.containment.working_directory import working_directory
 from coordq.runtime.executor.outcomes import Crashed
 from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome
@@ -128,6 +129,7 @@ def _job(
         "saved_state": claim.saved_state and claim.saved_state.to_json(),
         "result_max": result_max,
         "targets": list(isolation.targets),
+        "import_cwd": working_directory.at_import or isolation.cwd,
         "cwd": isolation.cwd,
         "path": [str(entry) for entry in sys.path],
         "url": isolation.url,

@@ -85,6 +85,7 @@ class TaskRunner:
         on_failure: Callable[[BaseException], None] | None = None,
     ) -> None:
         self._tasks = BackgroundTasks(on_failure)
+        self._main_task = asyncio.current_task()
         self._slots = slots
         self._claim_table = claim_table
         self._executor = executor
@@ -203,7 +204,9 @@ class TaskRunner:
                 self._slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=deadline_ns)
                 await self._run(active, commit)
                 # It has ended, though Redis does not know yet: do not blame it for the next crash.
-                self._slots.set_phase(active, ClaimPhase.WAITING)
+                # Unless it has cancelled all asyncio tasks: then that crash is its own.
+                if not (self._main_task and self._main_task.cancelling()):
+                    self._slots.set_phase(active, ClaimPhase.WAITING)
         except asyncio.CancelledError:
             if not active.ended:
                 self._finish(active, None, commit)

@@ -11,6 +11,7 @@ import logging
 import os
 import signal
 import socket
+from dataclasses import replace
 from typing import Any, Final
 
 import coordq
@@ -83,9 +84,10 @@ class Worker:
             return await self._run()
 
     async def _run(self) -> int:
-        settings = self._settings
+        settings, address = self._settings, self._engine.address
         self._child_pool = ChildPool(
-            settings,
+            # In a child, the application may change the environment and the working directory.
+            replace(settings, url=address.with_shards, namespace=address.namespace),
             worker=self._name,
             engine=self._engine,
             on_message=self._on_message,

@@ -20,7 +20,7 @@ import asyncio, atexit, multiprocessing, os, signal, sys, threading, time
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
-from coordq import Agent, Batch, Middleware
+from coordq import Agent, Batch, Context, Middleware
 
 class Exiting(Middleware):
     def on_dead_letter(self, ctx, *, error):
@@ -90,6 +90,18 @@ async def abandon_threads():
             await asyncio.sleep(0.001)
         call.cancel()
 
+@agent.task
+def fork_and_wait(ctx: Context, gate: str) -> int:
+    Path(gate + ".entered").touch()
+    while not Path(gate).exists():
+        time.sleep(0.02)
+    def count_threads():
+        ctx.client.engine.execute(0, "BLPOP", "nothing", "0.01", timeout_s=0.01)
+        sys.exit(len(set(started) - {os.getppid()}))
+    started = []
+    threading.setprofile(lambda *_: started.append(os.getpid()))
+    return fork(count_threads)
+
 def leave_thread(note):
     atexit.register(Path(note).touch)
     threading.Thread(target=time.sleep, args=(600,), daemon=False).start()
@@ -143,6 +155,21 @@ def test_fork_never_reaches_the_workers_loop(shared: Client, place: str) -> None
     assert run(shared, place, "fork(lambda: asyncio.sleep(0))") == 1
 
 
+def test_fork_that_waits_runs_no_other_task(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """It has a copy of the calls that wait for a thread, and must start no thread for them."""
+    (tmp_path / "tester.py").write_text(AGENT)
+    new_worker(threads=1)
+    forking = client.tasks.enqueue("fork_and_wait", {"gate": str(tmp_path / "gate")})
+    wait_until((tmp_path / "gate.entered").exists, what="the only thread is taken")
+    client.tasks.enqueue("thread", {"code": "1"})
+    run(client, "loop", "1")  # so the task before it is queued
+    (tmp_path / "gate").touch()
+
+    assert forking.result(timeout=90) == 0
+
+
 def test_fork_does_not_hide_the_crash_of_an_isolated_task(shared: Client) -> None:
     """It would keep the socket open whose end tells the worker."""
     with pytest.raises(TaskFailed, match="exited with code 3"):
@@ -171,6 +198,18 @@ def test_misuse_of_the_loop_fails_its_task_only(shared: Client, code: str) -> No
     """The task must not hang, nor be given back and run again for ever."""
     with pytest.raises(TaskFailed):
         run(shared, "loop", code)
+
+
+def test_handler_that_cancels_all_asyncio_tasks_becomes_a_dead_letter(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """It has returned when the child ends; unblamed, it would end one child after the other."""
+    (tmp_path / "tester.py").write_text(AGENT)
+    new_worker()
+    code = "[one.cancel() for one in asyncio.all_tasks() - {asyncio.current_task()}]"
+
+    with pytest.raises(TaskFailed, match="poison"):
+        run(client, "loop", code)
 
 
 def test_isolated_sync_handler_has_the_main_thread(shared: Client) -> None:

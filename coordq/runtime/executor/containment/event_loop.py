@@ -49,6 +49,10 @@ class _DefaultExecutor(ThreadPoolExecutor):
         self._loop = loop
         self._pool = ThreadPool(DEFAULT_THREADS)
 
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002
+        super().shutdown(wait, cancel_futures=cancel_futures)
+        self._pool.close()
+
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         def guarded() -> T:
             try:

@@ -15,9 +15,11 @@ import threading
 import traceback
 import weakref
 from collections.abc import Collection
+from contextlib import nullcontext
 from types import FrameType
 from typing import Any, Final, NoReturn
 
+from coordq.blocking_waits import while_blocked
 from coordq.runtime.executor.containment import event_loop
 from coordq.runtime.executor.containment.process_exit import flush_output
 
@@ -54,6 +56,7 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
         if forking.from_worker:
             _reset_signals(signals)
             _close_sockets()
+            while_blocked.set(nullcontext)  # or a wait would run the worker's queued handlers here
             _exit_on_return(sys._getframe().f_back)  # noqa: SLF001 - documented, despite its name
         unblock()
 

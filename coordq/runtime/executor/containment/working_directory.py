@@ -28,6 +28,8 @@ class WorkingDirectory:
         """Keys of claims, and ids of pool threads. Callers skip `release` while it is empty."""
         self.pool_threads: set[int] = set()
         """The ids of the threads that call `release` after each job."""
+        self.at_import = ""
+        """Where the application was imported, which may itself change to a relative path."""
         self._home = Path()
         self._warned: set[str] = set()
         self._lock = threading.RLock()
