@@ -21,4 +21,5 @@ local flow, from = ARGV[1], tonumber(ARGV[2])
 local token = flow_token(flow)
 if token == '' then return { '', '', 0 } end
 local more = from + PAGE < redis.call('LLEN', KEYS[1] .. 'flow:' .. flow .. ':ids')
-return { token, more and string.format('%.0f', from + PAGE) or '', count_unfinished(flow, from, from + PAGE - 1) }
+local open = count_unfinished(flow, from, from + PAGE - 1)
+return { token, more and string.format('%.0f', from + PAGE) or '', open }

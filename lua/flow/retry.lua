@@ -117,15 +117,18 @@ end
 
 local function page(offset)
   local tasks, keys, ids = {}, {}, redis.call('LRANGE', key .. ':ids', offset, offset + limit - 1)
+  local unreadable = 0
   for i, id in ipairs(ids) do keys[i] = KEYS[1] .. 't:' .. id end
   for i, text in ipairs(#ids > 0 and redis.call('MGET', unpack(keys)) or {}) do
     local task = text and parse_record(text)
     if task then
       task.id = ids[i]
       tasks[#tasks + 1] = task
+    elseif text then
+      unreadable = unreadable + 1
     end
   end
-  return tasks, #ids
+  return tasks, #ids, unreadable
 end
 
 local function begin_retry(name)
@@ -153,7 +156,11 @@ elseif facts[2] ~= nonce then
   redis.call('HSET', key, 'retried', nonce)
 end
 local at = tonumber(facts[3])
-local tasks, read = page(at)
+local tasks, read, unreadable = page(at)
+if unreadable > 0 and not facts[4] then -- they cannot run again, so the flow cannot succeed
+  redis.call('HINCRBY', key, 'failed', unreadable)
+  redis.call('HINCRBY', key, 'unhandled', unreadable)
+end
 for _, task in ipairs(tasks) do
   if facts[4] then propagate_again(task) else reset(task) end
 end

@@ -4,12 +4,18 @@ lib/repair_flow: repairs the counters of a flow, and the indexes that list it.
 --- @include lib/unfinished_flow_tasks
 local FLOW_COUNTED_MAX = 20000
 
-local function repair_unfinished_count(flow, open)
+-- lost: how many of its records are gone or cannot be read. Those that the flow still waited for have failed.
+local function repair_unfinished_count(flow, open, lost)
   local left, name = unpack(redis.call('HMGET', KEYS[1] .. 'flow:' .. flow, 'left', 'name'))
   if open == tonumber(left or '') then return end
   local what = string.format('left was stored as %s, but is %.0f', left or 'nothing', open)
   report_problem(flow, { queue = '-', name = name or '-' }, what, 'corrected', function()
     redis.call('HSET', KEYS[1] .. 'flow:' .. flow, 'left', open)
+    local failed = math.min(lost, (tonumber(left or '') or 0) - open)
+    if failed > 0 then
+      redis.pcall('HINCRBY', KEYS[1] .. 'flow:' .. flow, 'failed', failed)
+      redis.pcall('HINCRBY', KEYS[1] .. 'flow:' .. flow, 'unhandled', failed)
+    end
     if open == 0 then get_flows().end_flow(flow) end
   end)
 end
@@ -17,7 +23,7 @@ end
 -- subject: "<id> <token> <open>", as counted by flow/count_unfinished_page.
 local function repair_counted_flow(subject)
   local flow, token, open = string.match(subject, '^(%w+) ([^ ]+) (%d+)$')
-  if flow and flow_token(flow) == token then repair_unfinished_count(flow, tonumber(open)) end
+  if flow and flow_token(flow) == token then repair_unfinished_count(flow, tonumber(open), 0) end
 end
 
 local function repair_flow_index(flow, about, index, score, what)

@@ -2,20 +2,22 @@
 lib/unfinished_flow_tasks: counts the tasks of a flow that have not ended.
 ]]
 -- Counts those from `first` to `last` in the order of the flow. A task whose end was propagated before, flag z,
--- counts as ended.
+-- counts as ended. Also returns how many records are gone or cannot be read.
 local function count_unfinished(flow, first, last)
-  local open = 0
+  local open, lost = 0, 0
   for at = first, last, 1000 do
     local keys = redis.call('LRANGE', KEYS[1] .. 'flow:' .. flow .. ':ids', at, math.min(at + 999, last))
     for i, id in ipairs(keys) do keys[i] = KEYS[1] .. 't:' .. id end
     for _, text in ipairs(#keys > 0 and redis.call('MGET', unpack(keys)) or {}) do
       local task = text and parse_record(text)
-      if task and not string.find('sfc', task.state, 1, true) and not string.find(task.flags, 'z', 1, true) then
+      if not task then
+        lost = lost + 1
+      elseif not string.find('sfc', task.state, 1, true) and not string.find(task.flags, 'z', 1, true) then
         open = open + 1
       end
     end
   end
-  return open
+  return open, lost
 end
 
 -- Returns a text that changes whenever a task of the flow ends or is added, or the flow is retried; "" unless it runs.

@@ -7,11 +7,13 @@ from typing import Any
 
 import pytest
 
-from coordq import Client
+from coordq import Client, Flow
 from coordq.engine import keys
-from coordq.errors import UnrecognizedData
+from coordq.errors import FlowFailed, UnrecognizedData
 from tests.damage import DEEP
 from tests.waiting import wait_until
+from tests.work.audit.planted_errors import run_audit
+from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.live
 
@@ -71,6 +73,23 @@ def test_bad_tasks_become_dead_letters_and_their_batch_runs(
         client.tasks.result(list(bad)[1], timeout=60)
     assert f"task {list(bad)[1]} cannot be read" in worker.log()
     assert len(worker.children()) == 1
+
+
+def test_a_flow_whose_last_step_is_lost_fails(client: Client) -> None:
+    """No step is left, but the work was not done; a retry does not change that."""
+    flow, shard = Flow("payout"), ShardClient(client.engine)
+    flow.task("job")
+    damaged, deleted = client.flows.run(flow), client.flows.run(flow)
+    shard.execute("SET", keys.task(shard.root, client.flows.get(damaged.id).steps[0].id), "junk")
+    shard.execute("DEL", keys.task(shard.root, client.flows.get(deleted.id).steps[0].id))
+    shard.claim()
+
+    run_audit(shard)
+
+    assert [one.state for one in client.flows.list()] == ["failed", "failed"]
+    assert client.flows.retry(damaged.id).state == "failed"
+    with pytest.raises(FlowFailed):
+        deleted.result(timeout=60)
 
 
 def test_a_child_whose_loop_fails_is_replaced(
