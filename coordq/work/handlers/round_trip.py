@@ -10,7 +10,8 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, ValuesView
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final
@@ -47,6 +48,8 @@ class RoundTrip:
     """Validates a Python value by the hint."""
     computed_fields: bool = False
     """Whether computed fields are written too, if the reader ignores them."""
+    omits_defaults: bool = False
+    """Whether defaults may be left out as a last resort: only if every reader has the hint."""
 
     def dump(self, value: Any) -> bytes:
         """JSON that is read as `value`, or as what the hint makes of it in one validation.
@@ -55,11 +58,8 @@ class RoundTrip:
         """
         try:
             return self._dump_as(value, expected=value)
-        except ValueChanged as error:
-            try:
-                duplicate = copy.deepcopy(value)  # validators may change their input
-            except Exception:  # noqa: BLE001 - objects of the user may raise anything
-                raise error from None
+        except ValueChanged:
+            duplicate = _duplicate(value)  # validators may change their input
         converted = self.convert(duplicate)
         _compare(value, converted, (), objects_only=True)
         try:
@@ -85,12 +85,18 @@ class RoundTrip:
                 changed = error
             except Exception as error:  # noqa: BLE001 - serializers and validators are the user's
                 changed = _failure(error)
+        if self.omits_defaults:  # they need not fit their hints, as in `name: str = None`
+            with suppress(Exception):  # the error of the complete value says more
+                exclude = _derived_fields(value, defaults=True)
+                text = self.write(value, by_alias=False, round_trip=True, exclude=exclude)
+                _compare(expected, self.read(text), ())
+                return text
         raise changed
 
     def _forms(self, value: Any) -> Iterator[dict[str, Any]]:
         """Options for `write`, in order of preference."""
         yield {"by_alias": True, "round_trip": not self.computed_fields}
-        exclude = _fields_without_init(value) or None
+        exclude = _derived_fields(value) or None
         yield {"by_alias": True, "round_trip": True, "exclude": exclude}
         yield {"by_alias": False, "round_trip": True, "exclude": exclude}
 
@@ -111,14 +117,36 @@ def _failure(error: Exception) -> ValueChanged:
     return ValueChanged((), f"it cannot be written as JSON and read back: {reason}")
 
 
-def _fields_without_init(value: Any) -> dict[Any, Any]:
-    """The `init=False` fields of all dataclasses in a value, as pydantic's `exclude` takes them."""
+def _duplicate(value: Any) -> Any:
+    """A copy that is as deep as possible: locks, connections and views of dicts have none."""
+    with suppress(Exception):  # objects of the user may raise anything
+        return copy.deepcopy(value)
+    if type(value) is dict:
+        return {key: _duplicate(part) for key, part in value.items()}
+    if type(value) is list or isinstance(value, ValuesView):
+        return [_duplicate(part) for part in value]
+    with suppress(Exception):
+        return copy.copy(value)
+    return value
+
+
+def _derived_fields(value: Any, *, defaults: bool = False) -> dict[Any, Any]:
+    """The `init=False` fields of all dataclasses in a value, as pydantic's `exclude` takes them.
+
+    defaults: also the fields that hold their constant default. A factory may give the reader
+    another value.
+    """
     parts = _parts(value) or {}
     found: dict[Any, Any] = {
-        key: inner for key, part in parts.items() if (inner := _fields_without_init(part))
+        key: inner
+        for key, part in parts.items()
+        if (inner := _derived_fields(part, defaults=defaults))
     }
     if dataclasses.is_dataclass(value):
         found |= {field.name: True for field in dataclasses.fields(value) if not field.init}
+    if defaults and (names := _field_names(value.__class__)):
+        fields = getattr(value, "__pydantic_fields__", None) or value.__dataclass_fields__
+        found |= {name: True for name in names if parts[name] is fields[name].default}
     return found
 
 

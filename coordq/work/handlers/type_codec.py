@@ -285,7 +285,7 @@ def compile_arguments(
     def write(values: dict[str, Any], **options: Any) -> bytes:
         return _write_item(_serializer(shape), values, **options)
 
-    round_trip = RoundTrip(write, read, convert)
+    round_trip = RoundTrip(write, read, convert, omits_defaults=True)
 
     def to_jsonable(values: dict[str, Any]) -> dict[str, Any]:
         return dict(from_json(round_trip.dump(values)))

@@ -5,6 +5,8 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
+from pathlib import Path
+from threading import Lock
 from typing import Annotated, Any, NamedTuple
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -211,6 +213,32 @@ def test_a_value_is_still_converted_by_its_hint() -> None:
     ticket = create_model("Ticket", id=(UUID, Field(default_factory=uuid4)))
 
     assert isinstance(as_argument(sign(ticket), {}), ticket)
+
+
+def test_a_value_that_cannot_be_copied_is_converted_too() -> None:
+    """Views of dicts, and rows that hold a connection, are everyday arguments."""
+    by_id = {uuid4(): Animal(name="a")}
+    user = create_model("User", name=(str, ...), __config__={"from_attributes": True})
+    row = make_dataclass("Row", ["name", "connection"])("a", Lock())
+
+    for carry in (as_argument, as_result):
+        assert carry(sign(list[UUID]), by_id.keys()) == list(by_id)
+        assert carry(sign(list[Animal]), by_id.values()) == [Animal(name="a")]
+        assert carry(sign(user), row) == user(name="a")
+
+
+@pytest.mark.parametrize(("hint", "default"), [(str, None), (Path, "out")])
+def test_a_default_need_not_fit_its_hint(hint: Any, default: Any) -> None:
+    """Classes do not validate defaults. What a factory gave is sent: the task may run tomorrow."""
+    today = date(2026, 1, 1)
+    for kind in (
+        create_model("M", x=(hint, default), day=(date, Field(default_factory=lambda: today))),
+        make_dataclass(
+            "D", [("x", hint, default), ("day", date, field(default_factory=lambda: today))]
+        ),
+    ):
+        assert as_argument(sign(kind), kind()) == kind()
+        assert sign(kind).bind((kind(),), {}) == {"it": {"day": "2026-01-01"}}
 
 
 def test_a_time_in_the_repeated_hour_arrives() -> None:
