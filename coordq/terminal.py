@@ -61,7 +61,14 @@ def write_lines(lines: Iterable[Line], stream: TextIO) -> None:
     """
     encoding = getattr(stream, "encoding", None) or "utf-8"
     text = "".join(f"{_escaped(line)}\n" for line in lines)
-    stream.write(text.encode(encoding, "backslashreplace").decode(encoding))
+    try:
+        text.encode(encoding)
+    except UnicodeEncodeError:  # JSON's escapes, because a line may be a JSON document
+        text = _NOT_PLAIN_ASCII.sub(
+            lambda one: one[0] if one[0].encode(encoding, "ignore") else json.dumps(one[0])[1:-1],
+            text,
+        )
+    stream.write(text)
     stream.flush()
 
 

@@ -35,6 +35,16 @@ def test_any_text_is_one_line_one_cell_and_valid_json(text: str) -> None:
     assert json.loads(document) == text
 
 
+@pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
+def test_json_is_valid_in_an_encoding_that_lacks_characters(encoding: str) -> None:
+    """Python's own escapes for such characters are not JSON."""
+    written = io.BytesIO()
+    stream = io.TextIOWrapper(written, encoding)
+    write_lines([json_text("é漢😀")], stream)
+
+    assert json.loads(written.getvalue().decode(encoding)) == "é漢😀"
+
+
 def test_rich_reads_no_markup_and_passes_no_escape(capsys: Capture) -> None:
     """Even a plain string, which rich would take for markup: a stray closing tag raises there."""
     print_rich("[/bold] [link=x]y :smile: \x1b[2J")
