@@ -132,6 +132,8 @@ def _hash_of(part: Any, seen: dict[int, str]) -> str:
             is_schema = isinstance(part.get("type"), str)
             skipped = ("ref", "schema_ref", "metadata", "default") if is_schema else ()
             items = [f"{key}={_hash_of(part[key], seen)}" for key in part if key not in skipped]
+            if part.get("type") == "tuple":  # the only list whose order has a meaning
+                items.append(repr([_hash_of(one, seen) for one in part.get("items_schema", ())]))
             seen[id(part)] = _hash(repr(sorted(items)).encode())
         return seen[id(part)]
     if isinstance(part, list | tuple | set | frozenset):

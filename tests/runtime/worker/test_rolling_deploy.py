@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from coordq import Flow
+from coordq import Agent, Flow
 from coordq.client.client import Client, connect
 from coordq.errors import TaskFailed
+from coordq.runtime.executor.rerouter import code_version
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
@@ -104,6 +105,19 @@ def test_a_task_waits_for_a_busy_version(client: Client, tmp_path: Path) -> None
     gate.touch()
 
     assert [one.result(timeout=60) for one in handles] == [["new", 1]] * 2
+
+
+def test_another_order_in_a_tuple_is_another_version() -> None:
+    """Workers that count as one version never pass a task to each other."""
+    old, new = Agent("shop"), Agent("shop")
+
+    @old.task(name="ship")
+    def before(item: tuple[int, str]) -> None: ...
+
+    @new.task(name="ship")
+    def after(item: tuple[str, int]) -> None: ...
+
+    assert code_version([old], []) != code_version([new], [])
 
 
 def test_an_alias_survives_spawn_and_the_edges_of_a_flow(client: Client) -> None:
