@@ -33,7 +33,7 @@ from tests.work.shard_client import claim_request, error_body, task_request
 
 CRASHES_MAX = 3
 AFTER = {"release": TaskState.READY, "suspend": TaskState.SUSPENDED}
-REFUNDED = {"snooze", "rate-limited", "release", "suspend"}
+REFUNDED = {"snooze", "reroute", "rate-limited", "release", "suspend"}
 BODIES = {"suspend": b'{"kind":"approval","key":"k"}', "rate-limited": b"remote"}
 """Of runs that end by waiting, for an answer and for a limit; others end with an error."""
 any_of = st.integers(0, 10_000)
