@@ -35,6 +35,20 @@ terminal:
     coordq list
     coordq why <id>
 
+## Add a task
+
+Save this as `workers/greet.py`. It can import the packages in this project's folder.
+
+    from coordq import Agent
+
+    agent = Agent("greeter")
+
+    @agent.task
+    def greet(name: str) -> str:
+        return "Hello, " + name
+
+Then run `coordq enqueue greet name=Ada --wait`. Delete the example agents that you do not need.
+
 ## Run it in production
 
     export COORDQ_URL=redis://your-redis:6379/0
