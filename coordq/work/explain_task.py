@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from coordq.durations import format_duration
+from coordq.suggestions import closest
 from coordq.work.claim import can_serve
 from coordq.work.flow.builtin_names import BUILTIN
 from coordq.work.limits.limit import UNIQUE_KEY_LIMIT
@@ -151,6 +152,11 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
     """Explains why none of the live workers can run tasks of a queue and route; "" if one can."""
     if not workers:
         return "No worker is alive. Start one with `coordq worker`."
+    if not any(_queues_of(worker) for worker in workers):
+        return (
+            f"No live worker serves queue {queue!r}, or any other: workers may still be loading "
+            "their code. If this lasts, read their log."
+        )
     serving = [worker for worker in workers if queue in _queues_of(worker)]
     if not serving:
         served = _list_some(sorted({name for worker in workers for name in _queues_of(worker)}))
@@ -160,8 +166,10 @@ def explain_unserved(queue: str, route: str, workers: Sequence[WorkerView]) -> s
     task_name, _, requirement = route.partition("@")
     known = {name for worker in serving for name in _task_names(worker)}
     if task_name not in known:
+        similar = closest(task_name, known) or closest(task_name.rpartition(".")[2], known)
+        hint = f" (did you mean {similar!r}?)" if similar else ""
         return (
-            f"No live worker on queue {queue!r} knows a task named {task_name!r}: they know "
+            f"No live worker on queue {queue!r} knows a task named {task_name!r}{hint}: they know "
             f"{_list_some(sorted(known))}."
         )
     return f"No live agent that knows {task_name!r} {_requirements(requirement)}."

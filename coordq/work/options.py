@@ -112,12 +112,26 @@ class TaskOptions:
 
 
 NAMES: Final = tuple(field.name for field in fields(TaskOptions))
+_INSTEAD_OF_CELERY: Final = {
+    "acks_late": "a task is always acknowledged after it has run",
+    "autoretry_for": "exceptions are retried by default; raise Reject to fail at once",
+    "bind": "give the handler a first parameter `ctx: Context`",
+    "countdown": "use 'delay'",
+    "eta": "use 'at'",
+    "max_retries": "use 'max_attempts', which counts the first attempt, too",
+    "rate_limit": "add a limit with client.limits.set, and name it in 'limits'",
+    "soft_time_limit": "use 'timeout'",
+    "time_limit": "use 'timeout'",
+}
+"""Advice for options of Celery, for which the most similar name is often the wrong one."""
 
 
 def _refuse_unknown(given: Mapping[str, Any]) -> None:
     for name in given:
         if name not in NAMES:
             hint = did_you_mean(name, NAMES) or f"; use one of {', '.join(NAMES)}."
+            if name in _INSTEAD_OF_CELERY:
+                hint = f": {_INSTEAD_OF_CELERY[name]}."
             raise InvalidOption(f"There is no option {name!r}{hint}", option=name)
 
 

@@ -63,7 +63,7 @@ def test_a_step_is_answered_by_its_key(url: str) -> None:
         view = handle.get()
         assert client.tasks.get(view.step("ship").id).result == 7
         assert view.step("bill").state == "failed"
-        with pytest.raises(TaskNotFound, match="has no task 'shop'; did you mean 'ship'"):
+        with pytest.raises(TaskNotFound, match=r"has no task 'shop'; did you mean 'ship'\? `"):
             client.tasks.approve(handle.id, "shop")
         with pytest.raises(Conflict, match=view.step("part.500").id):
             client.tasks.approve(handle.id, "part.500")

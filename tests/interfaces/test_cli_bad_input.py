@@ -147,6 +147,7 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     "an unknown kind of event": (["events", "--kind", "exploded"], 2, "usage", "crashed"),
     "drain of nobody": (["workers", "drain", "web-9"], 3, "worker-not-found", "web-9"),
     "an unknown command": (["dance"], 2, "usage", "no command 'dance'"),
+    "a command of Celery": (["revoke"], 2, "usage", "did you mean 'cancel'"),
     "an unknown shell": (["completion", "cmd"], 2, "usage", "bash"),
     "a worker on nothing": (["worker", "/no/such/workers.py"], 1, "", ""),
     "a worker with a lease below its beat": (

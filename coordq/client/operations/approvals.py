@@ -57,7 +57,7 @@ def step_id(flow_id: str, step: str) -> Operation[str]:
         keys += [one.key for one in page.steps]
         at, pages = at + 1, page.pages
     raise TaskNotFound(
-        f"Flow {view.name!r} ({flow_id}) has no task {step!r}{did_you_mean(step, keys)}. "
+        f"Flow {view.name!r} ({flow_id}) has no task {step!r}{did_you_mean(step, keys) or '.'} "
         f"`coordq flow show {flow_id}` lists them.",
         id=flow_id,
         step=step,

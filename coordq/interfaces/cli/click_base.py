@@ -14,6 +14,13 @@ from coordq.suggestions import did_you_mean
 SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 ALIASES: Final = {"ls": "list", "rm": "delete", "dead": "dead-letter"}
 """Short names that work in every group, but are not in its help."""
+_INSTEAD_OF_CELERY: Final = {
+    "beat": "supervisor",
+    "flower": "top",
+    "inspect": "workers",
+    "purge": "queue purge",
+    "revoke": "cancel",
+}
 
 
 def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -102,6 +109,8 @@ class CLIGroup(click.Group):
             args = [ALIASES[name], *args[1:]]
         elif not name.startswith("-") and name not in names:
             suggestion = did_you_mean(name, names) or "."
+            if ctx.parent is None and name in _INSTEAD_OF_CELERY:
+                suggestion = f"; did you mean {_INSTEAD_OF_CELERY[name]!r}?"
             raise click.UsageError(f"There is no command {name!r}{suggestion}", ctx)
         return super().resolve_command(ctx, args)
 

@@ -64,6 +64,21 @@ def test_no_worker_knows_its_name(shard: ShardClient) -> None:
     assert sentence.endswith("they know job.")
 
 
+@pytest.mark.parametrize("name", ["jobb", "shop.tasks.job"])
+def test_a_similar_name_is_suggested(shard: ShardClient, name: str) -> None:
+    """The list of known names is cut, and Celery's names begin with their module."""
+    register_worker(shard)
+
+    assert "did you mean 'job'?" in explain(shard, shard.enqueue(name))
+
+
+def test_no_worker_has_loaded_its_code(shard: ShardClient) -> None:
+    """The queue is not at fault then, and only the worker's log has the cause."""
+    shard.heartbeat(worker="new", info=b'{"queues": []}')
+
+    assert "loading their code" in explain(shard, shard.enqueue())
+
+
 @pytest.mark.parametrize("task", ["coordq.expand", "coordq.synthesize"])
 def test_every_worker_can_run_coordqs_own_tasks(shard: ShardClient, task: str) -> None:
     """No agent has them, so they are in no list of known names."""
