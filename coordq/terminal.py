@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import re
+import traceback
 import unicodedata
 from collections.abc import Iterable
 from typing import Final, TextIO
@@ -51,6 +52,11 @@ def continued_lines(text: str) -> list[str]:
     """The lines of `text`; all but the first are marked, so that none looks like a new message."""
     first, *rest = text.rstrip("\n").split("\n")
     return [first, *(CONTINUATION + line for line in rest)]
+
+
+def traceback_lines(error: BaseException) -> list[str]:
+    """The traceback of `error`, marked as by `continued_lines`."""
+    return continued_lines("".join(traceback.format_exception(error)))
 
 
 def write_lines(lines: Iterable[Line], stream: TextIO) -> None:

@@ -93,14 +93,14 @@ def run(*command: str | Path, **options: Any) -> str:
     )
     if done.returncode:
         raise CheckFailed(f"{' '.join(map(str, command))}\n{done.stdout}{done.stderr}")
-    return done.stdout
+    return str(done.stdout)
 
 
 def find_python(version: str) -> str | None:
     """The path of a Python such as 3.13, on PATH or among those of pyenv."""
     name = f"python{version}"
     pyenv = Path(os.environ.get("PYENV_ROOT", "~/.pyenv")).expanduser()
-    for program in (name, *pyenv.glob(f"versions/{version}.*/bin/{name}")):
+    for program in (name, *map(str, pyenv.glob(f"versions/{version}.*/bin/{name}"))):
         try:
             return run(program, "-c", "import sys; print(sys.executable)").strip()
         except (OSError, CheckFailed):

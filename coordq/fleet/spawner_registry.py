@@ -7,9 +7,7 @@ from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.json_fields import parse_object
-from coordq.stored_data import (
-    has_shape,
-)
+from coordq.stored_data import has_shape
 
 TTL_MS: Final = 10_000
 """A spawner that is silent for this long counts as gone, and its name is free."""

@@ -19,6 +19,7 @@ STREAM_USES = re.compile(r"\.(isatty|flush|encoding|fileno|reconfigure)$|^write_
 ALLOWED = {
     "interfaces/views/console.py": {"rich.text.Text.assemble"},
     "interfaces/cli/shared_options.py": {"click.confirm"},  # with an escaped question
+    "runtime/executor/containment/process_exit.py": {"sys.stdout", "sys.stderr"},  # only flushed
     "runtime/logs.py": {"sys.stderr"},  # kept for write_lines
     "engine/embedded_watchdog.py": {"sys.stderr"},  # its stderr is the server's log file
 }

@@ -10,7 +10,6 @@ import signal
 import socket
 import sys
 import threading
-import traceback
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
@@ -27,6 +26,7 @@ from coordq.runtime.executor.executor import Executor
 from coordq.runtime.executor.isolated_process import LENGTH, frame
 from coordq.runtime.executor.loader import load
 from coordq.runtime.executor.thread_pool import ThreadPool
+from coordq.terminal import traceback_lines, write_lines
 from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.wait_state import SavedState
@@ -150,8 +150,8 @@ def _run_and_report(
             outcome = run_until_done(runner.get_loop(), _run(job, pipe, handler, threads))
         except CoordqError as error:
             pipe.send("unloadable", str(error))
-        except BaseException:  # noqa: BLE001 - a crash, in whichever thread this runs
-            traceback.print_exc()
+        except BaseException as error:  # noqa: BLE001 - a crash, in whichever thread this runs
+            write_lines(traceback_lines(error), sys.stderr)
             exit_now(1)
         else:
             flush_output()

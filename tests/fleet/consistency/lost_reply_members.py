@@ -135,7 +135,7 @@ def get_members(shard: ShardClient) -> tuple[Call[Any], Check]:
 @case
 def register_spawner(shard: ShardClient) -> tuple[Call[Any], Check]:
     """It has no conflict with itself."""
-    info = {"instance": "i1"}
+    info = {"name": "shop", "instance": "i1"}
 
     def check(other: Any) -> None:
         assert other is None

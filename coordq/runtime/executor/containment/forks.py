@@ -12,7 +12,6 @@ import signal
 import socket
 import sys
 import threading
-import traceback
 import weakref
 from collections.abc import Collection
 from contextlib import nullcontext
@@ -22,6 +21,7 @@ from typing import Any, Final, NoReturn
 from coordq.blocking_waits import while_blocked
 from coordq.runtime.executor.containment import event_loop
 from coordq.runtime.executor.containment.process_exit import flush_output
+from coordq.terminal import traceback_lines, write_lines
 
 _CALLERS: Final = (
     "coordq.runtime.",
@@ -130,11 +130,11 @@ def _exit(error: BaseException | None) -> NoReturn:
     try:
         if not isinstance(error, SystemExit):
             if error is not None:
-                traceback.print_exception(error)
+                write_lines(traceback_lines(error), sys.stderr)
         elif isinstance(error.code, int | None):
             code = (error.code or 0) % 256
         else:
-            sys.stderr.write(f"{error.code}\n")
+            write_lines([str(error.code)], sys.stderr)
         flush_output()
     finally:
         os._exit(code)
