@@ -350,8 +350,11 @@ def chain() -> None:
         chain,
     ],
 )
-def test_errors_are_always_readable_and_limited_in_size(raises: Callable[[], Any]) -> None:
+def test_errors_are_always_readable_and_limited_in_size(
+    caplog: pytest.LogCaptureFixture, raises: Callable[[], Any]
+) -> None:
     """The record in Redis stays small, whatever was raised."""
+    caplog.set_level("CRITICAL", "coordq.task")  # pytest-xdist cannot send a log with a surrogate
 
     def handler() -> None:
         raises()
