@@ -36,6 +36,8 @@ _SEVERAL_HOSTS: Final = {
     "rediss+cluster": (6379, True),
 }
 _CREDENTIALS: Final = re.compile(r"^(\s*[\w+]+://(?:[^:/?#]*:)?)?.*@", re.DOTALL)
+_WITHOUT_HOST: Final = re.compile(r"^(rediss?://[^:/@\[]*:)(?!\d*(?:[/?]|$))[^@]*$")
+"""What is not a port may be a password whose `@host` was cut off, as by a shell."""
 _QUERY_SECRET: Final = re.compile(r"(password=).*", re.DOTALL | re.IGNORECASE)
 _ENCODE: Final = "in a user name or password, write # / ? @ & [ ] as %23 %2F %3F %40 %26 %5B %5D"
 _FIXED_OPTIONS: Final = ("protocol", "decode_responses", "encoding", "encoding_errors")
@@ -84,7 +86,7 @@ def mask_password(url: str) -> str:
     secret = _QUERY_SECRET.search(url)
     if secret and "@" in secret[0]:  # it is not known where the password begins
         return "***"
-    url = _QUERY_SECRET.sub(r"\1***", url)
+    url = _WITHOUT_HOST.sub(r"\1***", _QUERY_SECRET.sub(r"\1***", url))
     is_path = url.startswith(("embedded://", "unix:///"))
     return url if is_path else _CREDENTIALS.sub(r"\1***@", url)
 

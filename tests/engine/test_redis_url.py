@@ -212,6 +212,7 @@ def test_a_password_is_never_shown(url: str) -> None:
         f"redis://user:{SECRET}@host?nonsense=1",
         f"http://user:{SECRET}@host",
         f"user:{SECRET}@host",
+        f"redis://user:{SECRET}",
         f"redis:/:{SECRET}@host",
         f"redis://{SECRET}@host:port",
         f"redis://:{SECRET}@host".encode(),

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from coordq.engine.async_engine import AsyncEngine
 from coordq.runtime.worker.child_pool import ChildPool
 from coordq.runtime.worker.settings import WorkerSettings
 
 
-def child_pool_of(engine: AsyncEngine, settings: WorkerSettings) -> ChildPool:
+def child_pool_of(engine: AsyncEngine, settings: WorkerSettings, **options: Any) -> ChildPool:
     """Return the child pool of worker w1; no child is started yet."""
     return ChildPool(
         settings,
@@ -15,4 +17,5 @@ def child_pool_of(engine: AsyncEngine, settings: WorkerSettings) -> ChildPool:
         engine=engine,
         on_message=lambda _child, _message: None,
         on_change=lambda: None,
+        **options,
     )

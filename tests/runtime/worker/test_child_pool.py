@@ -20,22 +20,20 @@ from tests.waiting import wait_until_async
 @pytest.mark.live
 @pytest.mark.parametrize("command", ["drain", "stop", "kill"])
 def test_command_reaches_child_that_is_being_started(
-    redis_url: str, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str
+    redis_url: str, namespace: str, tmp_path: Path, command: str
 ) -> None:
     """Otherwise a worker that is stopped while it starts would end only after its timeout."""
     (tmp_path / "tester.py").write_text(textwrap.dedent(AGENT))
     settings = WorkerSettings((str(tmp_path / "tester.py"),), redis_url, namespace)
-    spawn = ChildProcess.spawn
 
     async def run() -> None:
         async def interrupted(*args: Any, **options: Any) -> ChildProcess:
-            child = await spawn(*args, **options)
+            child = await ChildProcess.spawn(*args, **options)
             getattr(child_pool, command)()
             return child
 
-        monkeypatch.setattr(ChildProcess, "spawn", interrupted)
         async with await open_async_engine(redis_url, namespace=namespace) as engine:
-            child_pool = child_pool_of(engine, settings)
+            child_pool = child_pool_of(engine, settings, spawn=interrupted)
             await child_pool.start()
             await wait_until_async(lambda: not child_pool.children, what="the child's end")
             await child_pool.wait_until_released(60)
