@@ -12,10 +12,7 @@ from coordq.bus.message import Message, read_message
 from coordq.engine.call import Call
 from coordq.errors import InvalidOption
 from coordq.json_fields import JSONFields
-from coordq.stored_data import (
-    READ_ERRORS,
-    count_or_zero,
-)
+from coordq.stored_data import READ_ERRORS, count_or_zero
 
 PAGE_MAX: Final = 500
 KEPT: Final = 10_000

@@ -9,9 +9,7 @@ from typing import Any, ClassVar
 from coordq.bus.consumer_group import ConsumerGroup, read_group
 from coordq.engine.call import Call
 from coordq.json_fields import JSONFields
-from coordq.stored_data import (
-    count_or_zero,
-)
+from coordq.stored_data import count_or_zero
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,7 @@ from typing import Any, Final, NamedTuple
 from coordq.bus.channel import PRIORITIES
 from coordq.bus.message import Message, read_message
 from coordq.engine.call import Argument, Call
-from coordq.stored_data import (
-    count_or_zero,
-)
+from coordq.stored_data import count_or_zero
 
 BATCH_MAX: Final = 500
 EVENTS: Final = "e"

@@ -8,9 +8,7 @@ from coordq.bus import body as bodies
 from coordq.bus.message import Message
 from coordq.engine.call import Call
 from coordq.errors import InvalidMessage
-from coordq.stored_data import (
-    READ_ERRORS,
-)
+from coordq.stored_data import READ_ERRORS
 
 KINDS: Final = ("part", "last", "error")
 

@@ -8,10 +8,7 @@ from typing import Any, Final
 
 from coordq.bus.message import Message, read_message
 from coordq.json_fields import JSONFields, read_json
-from coordq.stored_data import (
-    READ_ERRORS,
-    count_or_zero,
-)
+from coordq.stored_data import READ_ERRORS, count_or_zero
 
 _STATES: Final = {"j": "joined", "i": "invited", "l": "left"}
 

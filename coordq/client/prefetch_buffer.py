@@ -26,9 +26,7 @@ from coordq.clock import monotonic
 from coordq.engine.call import Call
 from coordq.errors import GroupNotFound, InvalidOption
 from coordq.number_validation import whole
-from coordq.stored_data import (
-    READ_ERRORS,
-)
+from coordq.stored_data import READ_ERRORS
 from coordq.work.events import read_entry
 
 PREFETCH: Final = 16

@@ -39,7 +39,7 @@ _CREDENTIALS: Final = re.compile(r"^(\s*[\w+]+://(?:[^:/?#]*:)?)?.*@", re.DOTALL
 _WITHOUT_HOST: Final = re.compile(r"^(rediss?://[^:/@\[]*:)(?!\d*(?:[/?]|$))[^@]*$")
 """What is not a port may be a password whose `@host` was cut off, as by a shell."""
 _QUERY_SECRET: Final = re.compile(r"(password=).*", re.DOTALL | re.IGNORECASE)
-_ENCODE: Final = "in a user name or password, write # / ? @ & [ ] as %23 %2F %3F %40 %26 %5B %5D"
+_ENCODE: Final = "in its credentials, write # / ? @ & [ ] as %23 %2F %3F %40 %26 %5B %5D"
 _FIXED_OPTIONS: Final = ("protocol", "decode_responses", "encoding", "encoding_errors")
 """Options of a redis-py connection that coordq needs as they are."""
 _OBJECT_OPTIONS: Final = ("retry", "credential_provider", "redis_connect_func", "parser_class")

@@ -11,9 +11,7 @@ from coordq.engine import keys
 from coordq.engine.call import Argument, Call
 from coordq.errors import Conflict
 from coordq.ids import shard_of
-from coordq.stored_data import (
-    READ_ERRORS,
-)
+from coordq.stored_data import READ_ERRORS
 from coordq.work.spec import TaskSpec, read_spec
 from coordq.work.task import BY_LETTER, task_not_found, unrecognized_record
 

@@ -7,10 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.stored_data import (
-    READ_ERRORS,
-    log_unreadable,
-)
+from coordq.stored_data import READ_ERRORS, log_unreadable
 
 EVENTS = (
     "ready",

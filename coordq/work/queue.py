@@ -9,11 +9,7 @@ from coordq.engine.call import Call
 from coordq.errors import InvalidOption, UnrecognizedData
 from coordq.json_fields import JSONFields, parse_object
 from coordq.names import check_name
-from coordq.stored_data import (
-    check_shape,
-    read_each,
-    valid_fields,
-)
+from coordq.stored_data import check_shape, read_each, valid_fields
 
 LIMIT_MAX: Final = 2**53
 RESUME_SHARE: Final = 0.8

@@ -25,10 +25,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
 from coordq.json_fields import read_json
-from coordq.stored_data import (
-    check_shape,
-    read_ms,
-)
+from coordq.stored_data import check_shape, read_ms
 from coordq.wording import format_decimal
 
 if TYPE_CHECKING:

@@ -14,11 +14,7 @@ from typing import Any, ClassVar, Final
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.ids import created_ms
 from coordq.json_fields import JSONFields, read_json
-from coordq.stored_data import (
-    READ_ERRORS,
-    check_shape,
-    read_ms,
-)
+from coordq.stored_data import READ_ERRORS, check_shape, read_ms
 from coordq.work.spec import MAX_ATTEMPTS, TaskSpec, read_spec
 
 

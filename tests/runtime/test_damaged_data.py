@@ -33,12 +33,13 @@ from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.claim import ClaimRequest, claim
 from coordq.work.finish import TaskOutcome, finish
-from tests.damage import damaged, stored_values
+from tests.damage import StoredValue, damaged, stored_values
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "1"))
+SEED = os.environ.get("FUZZ_SEED", "0")
 LISTS = (
     "list, dead-letter list, events, queue list, workers list, fleet status, doctor, audit, "
     "schedule list, flow list, limit list, tenant list, agent list, agent stats, breaker list, "
@@ -160,15 +161,21 @@ def commands_of(redis: Any, reader: Callable[[], object]) -> bytes:
     return b"".join(lines)
 
 
-def damages(redis: Any, keys: list[bytes], random: Random) -> list[tuple[Any, ...]]:
+def random_for(value: StoredValue, number: int) -> Random:
+    """Seeded by the value's place without ids and times, so that each run does the same damage."""
+    place = re.sub(r"[\w.-]*\d[\w.-]*", "", repr(value.before))
+    return Random(f"{SEED} {place} {value.text.count(b' ')} {number}")
+
+
+def damages(redis: Any, keys: list[bytes]) -> list[tuple[Any, ...]]:
     """Commands that damage one value each, or give a record's key another type."""
     redis.eval(COPY_DATABASE, 0, 1, 0)
     a_set = redis.pipeline().sadd("a-set", "x").dump("a-set").execute()[1]
     return [("RESTORE", key, 0, a_set, "REPLACE") for key in keys if RECORDS.search(key)] + [
-        (*value.before, damaged(value.text, random), *value.after)
+        (*value.before, damaged(value.text, random_for(value, number)), *value.after)
         for key in keys
         for value in stored_values(redis, key)
-        for _ in range(ROUNDS * min(6, 1 + len(value.text) // 40))
+        for number in range(ROUNDS * min(6, 1 + len(value.text) // 40))
     ]
 
 
@@ -185,7 +192,7 @@ def test_every_reader_survives_every_damaged_value(
     new_server: Any, new_worker: Any, new_supervisor: Any, namespace: str
 ) -> None:
     """One record that a reader cannot digest would blind or stop everybody."""
-    url, random = new_server().url, Random(os.environ.get("FUZZ_SEED", "0"))
+    url = new_server().url
     redis: Any = Redis.from_url(url, protocol=2)
     faults: dict[str, str] = {}
     with redis, connect(url, namespace=namespace) as client:
@@ -209,7 +216,7 @@ def test_every_reader_survives_every_damaged_value(
         restore()
         keys = [key for key in sorted(redis.keys()) if not NOT_RECORDS.search(key)]
         touched = {name: commands_of(redis, reader) for name, reader in readers.items()}
-        for damage in damages(redis, keys, random):
+        for damage in damages(redis, keys):
             restore()
             redis.execute_command(*damage)
             for name in (name for name in readers if damage[1] + b'"' in touched[name]):

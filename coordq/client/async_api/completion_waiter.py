@@ -18,9 +18,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import NotFound, RedisUnreachable, UnrecognizedData
 from coordq.ids import shard_of
-from coordq.stored_data import (
-    read_each,
-)
+from coordq.stored_data import read_each
 
 T = TypeVar("T")
 CHECK_EVERY_S: Final = 10.0

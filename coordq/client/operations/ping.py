@@ -15,10 +15,7 @@ from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, Directory
 from coordq.fleet.agents.ping import AgentPing, PingRound
 from coordq.json_fields import read_json
 from coordq.number_validation import is_number
-from coordq.stored_data import (
-    READ_ERRORS,
-    log_unreadable,
-)
+from coordq.stored_data import READ_ERRORS, log_unreadable
 
 TIMEOUT_MAX_S: Final = 60.0
 

@@ -17,9 +17,7 @@ from coordq.engine import keys
 from coordq.engine.call import blocking
 from coordq.engine.sync_engine import Engine
 from coordq.ids import shard_of
-from coordq.stored_data import (
-    read_each,
-)
+from coordq.stored_data import read_each
 
 T = TypeVar("T")
 

@@ -15,9 +15,7 @@ from coordq.errors import CoordqError, InvalidAgent, UnrecognizedData
 from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
-from coordq.stored_data import (
-    check_shape,
-)
+from coordq.stored_data import READ_ERRORS, check_shape, read_ms
 
 Persona = Mapping[str, Any]
 
@@ -119,8 +117,8 @@ def read_profile(agent: str, base: str | bytes, overrides: str | bytes = "{}") -
     try:
         facts = {**parse_json_object(base), **parse_json_object(overrides)}
         ttl_ms = facts.pop("ttl_ms", 0)
-        return AgentProfile(**check_facts(agent, facts), ttl_ms=int(ttl_ms))
-    except (ValueError, TypeError, CoordqError) as error:
+        return AgentProfile(**check_facts(agent, facts), ttl_ms=read_ms(ttl_ms))
+    except (*READ_ERRORS, CoordqError) as error:
         raise UnrecognizedData(
             f"The registry entry of agent {agent!r} was not written by coordq.", agent=agent
         ) from error

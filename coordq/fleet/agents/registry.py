@@ -14,10 +14,7 @@ from typing import Any, Final, NamedTuple
 from coordq.engine.call import Argument, Call
 from coordq.fleet.agents.agent_profile import AgentProfile
 from coordq.json_fields import JSONFields
-from coordq.stored_data import (
-    check_shape,
-    read_ms,
-)
+from coordq.stored_data import check_shape, read_ms
 
 STAND_IN_AFTER_S: Final = 10.0
 """An agent that is offline for so long gets a stand-in, if it names some; a restart is shorter."""

@@ -10,9 +10,7 @@ from coordq.errors import InvalidBreaker, InvalidOption
 from coordq.fleet.breaker.thresholds import Thresholds, check_subject, read_thresholds
 from coordq.ids import new_id
 from coordq.number_validation import is_whole
-from coordq.stored_data import (
-    count_or_zero,
-)
+from coordq.stored_data import count_or_zero
 from coordq.wording import one_line
 
 STATES: Final = ("closed", "open", "half-open")

@@ -9,9 +9,7 @@ from typing import Any, Final
 from coordq.durations import format_duration
 from coordq.fleet.membership.member_list import Member
 from coordq.json_fields import read_json
-from coordq.stored_data import (
-    READ_ERRORS,
-)
+from coordq.stored_data import READ_ERRORS
 from coordq.wording import join_names, pluralize
 
 SETTLE_BEATS: Final = 2

@@ -10,9 +10,7 @@ from coordq.errors import Conflict, UnrecognizedData
 from coordq.fleet.topology.topology import Topology, load_topology
 from coordq.ids import new_id
 from coordq.json_fields import JSONFields
-from coordq.stored_data import (
-    count_or_zero,
-)
+from coordq.stored_data import count_or_zero
 from coordq.wording import one_line
 
 HISTORY_MAX: Final = 32

@@ -13,9 +13,7 @@ from coordq.fleet.topology.adaptive_rules import AdaptiveRules
 from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.number_validation import is_whole
-from coordq.stored_data import (
-    READ_ERRORS,
-)
+from coordq.stored_data import READ_ERRORS
 from coordq.suggestions import did_you_mean
 
 KINDS: Final = ("mesh", "star", "ring", "tree", "groups", "graph")

@@ -9,9 +9,7 @@ from coordq.interfaces.views.rates import WORST_FIRST, health_text
 from coordq.interfaces.views.table import Cell, Column, Fields, Row
 from coordq.interfaces.views.tasks import HEALTH_STYLES
 from coordq.interfaces.views.text_format import format_age, format_number, one_line
-from coordq.stored_data import (
-    has_shape,
-)
+from coordq.stored_data import has_shape
 
 if TYPE_CHECKING:
     from coordq.fleet.membership.status import FleetStatus, WorkerStatus

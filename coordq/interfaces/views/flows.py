@@ -17,12 +17,7 @@ from coordq.interfaces.views.table import (
     print_text,
 )
 from coordq.interfaces.views.tasks import note, state_cell
-from coordq.interfaces.views.text_format import (
-    format_age,
-    format_number,
-    format_time,
-    one_line,
-)
+from coordq.interfaces.views.text_format import format_age, format_number, format_time, one_line
 
 if TYPE_CHECKING:
     from coordq.work.flow.status.view import FlowView, StepView

@@ -17,9 +17,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
 from coordq.ids import shard_of
-from coordq.stored_data import (
-    READ_ERRORS,
-)
+from coordq.stored_data import READ_ERRORS
 from coordq.work.checkpoints import get_checkpoints
 from coordq.work.claim import Claim
 from coordq.work.flow.resolve_inputs import INPUTS_MARKER, Plan, resolve

@@ -27,9 +27,7 @@ from coordq.runtime.listeners.dispatcher import MessageDispatcher
 from coordq.runtime.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.runtime.listeners.shard_consumer import ShardConsumer
 from coordq.runtime.listeners.stand_ins import StandInTracker
-from coordq.stored_data import (
-    READ_ERRORS,
-)
+from coordq.stored_data import READ_ERRORS
 from coordq.topics import matches
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.listener import Listener, find_listener

@@ -20,10 +20,7 @@ from coordq.errors import InvalidLimit
 from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
-from coordq.stored_data import (
-    READ_ERRORS,
-    check_shape,
-)
+from coordq.stored_data import READ_ERRORS, check_shape
 from coordq.suggestions import did_you_mean
 from coordq.wording import format_decimal
 

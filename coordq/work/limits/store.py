@@ -8,9 +8,7 @@ from urllib.parse import unquote
 
 from coordq.engine.call import Call
 from coordq.json_fields import JSONFields
-from coordq.stored_data import (
-    read_each,
-)
+from coordq.stored_data import read_each
 from coordq.work.limits.limit import Limit, read_limit
 
 

@@ -11,11 +11,7 @@ from zlib import crc32
 from coordq.engine.call import Argument, Call
 from coordq.errors import CoordqError
 from coordq.json_fields import JSONFields
-from coordq.stored_data import (
-    READ_ERRORS,
-    count_or_zero,
-    read_ms,
-)
+from coordq.stored_data import READ_ERRORS, count_or_zero, read_ms
 from coordq.work.enqueue import TaskRequest, queue_full_error
 from coordq.work.schedules.schedule import Schedule, read_schedule
 from coordq.work.task import BY_LETTER, TaskState

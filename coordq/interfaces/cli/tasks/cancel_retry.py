@@ -11,9 +11,7 @@ from coordq.errors import CoordqError
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import PartialFailure, report
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import (
-    printing_warnings,
-)
+from coordq.interfaces.cli.notices import printing_warnings
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.views.table import print_json, print_text
 

@@ -5,9 +5,7 @@ from __future__ import annotations
 from coordq.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import (
-    printing_warnings,
-)
+from coordq.interfaces.cli.notices import printing_warnings
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import (
     AT_ONCE_MAX,

@@ -9,10 +9,7 @@ import click
 
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import (
-    explaining_wait,
-    why_flow_waits,
-)
+from coordq.interfaces.cli.notices import explaining_wait, why_flow_waits
 from coordq.interfaces.cli.param_types import DURATION, PAIR
 from coordq.interfaces.cli.shared_options import confirm, limit_option, yes_option
 from coordq.interfaces.views.flows import (

@@ -9,10 +9,7 @@ import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import (
-    explaining_wait,
-    why_task_waits,
-)
+from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.views.table import (

@@ -9,9 +9,7 @@ import click
 
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import (
-    printing_warnings,
-)
+from coordq.interfaces.cli.notices import printing_warnings
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION, LOCAL_TIME
 from coordq.interfaces.cli.task_arguments import read_arguments

@@ -10,10 +10,7 @@ from coordq.engine.call import Call
 from coordq.errors import FlowNotFound
 from coordq.ids import shard_of
 from coordq.json_fields import read_json
-from coordq.stored_data import (
-    check_shape,
-    read_each,
-)
+from coordq.stored_data import check_shape, read_each
 from coordq.work.flow.status.view import EdgeView, FlowView, StepView, read_flow, read_step
 
 PAGE_MAX: Final = 500

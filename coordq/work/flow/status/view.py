@@ -14,11 +14,7 @@ from typing import Any, ClassVar, Final
 from coordq.errors import UnrecognizedData
 from coordq.ids import created_ms
 from coordq.json_fields import JSONFields, read_json
-from coordq.stored_data import (
-    READ_ERRORS,
-    check_shape,
-    read_ms,
-)
+from coordq.stored_data import READ_ERRORS, check_shape, read_ms
 from coordq.work.flow.builtin_names import EXPAND
 from coordq.work.task import BY_LETTER, TaskState
 
@@ -196,10 +192,16 @@ def _null_times(values: dict[str, Any]) -> dict[str, Any]:
     return {name: one or None if name.endswith("_ms") else one for name, one in values.items()}
 
 
+def _count(texts: Mapping[str, bytes], name: str) -> int:
+    """A whole number of the flow's hash. Raises ValueError when it is absurd."""
+    count: int = check_shape(int(texts.get(name, 0)), int)
+    return count
+
+
 def _count_succeeded(texts: Mapping[str, bytes]) -> int:
     """Steps that ended in no other way. Redis does not count them, since they are the most."""
-    ended = int(texts.get("total", 0)) - int(texts.get("left", 0))
-    return ended - sum(int(texts.get(how, 0)) for how in ("failed", "cancelled", "skipped"))
+    ended = _count(texts, "total") - _count(texts, "left")
+    return ended - sum(_count(texts, how) for how in ("failed", "cancelled", "skipped"))
 
 
 def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
@@ -221,16 +223,16 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
             started_ms=read_ms(texts.get("started", 0)),
             ended_ms=read_ms(texts.get("ended", 0)),
             progressed_ms=read_ms(texts.get("moved", 0)),
-            ttl_s=int(texts.get("ttl_s", 0)),
+            ttl_s=_count(texts, "ttl_s"),
             about=check_shape(read_json(texts.get("about") or b"{}"), dict),
             stuck_reason=_read_blocker(texts),
-            total=int(texts.get("total", 0)),
-            left=int(texts.get("left", 0)),
+            total=_count(texts, "total"),
+            left=_count(texts, "left"),
             succeeded=_count_succeeded(texts),
-            failed=int(texts.get("failed", 0)),
-            handled=int(texts.get("handled", 0)),
-            cancelled=int(texts.get("cancelled", 0)),
-            skipped=int(texts.get("skipped", 0)),
+            failed=_count(texts, "failed"),
+            handled=_count(texts, "handled"),
+            cancelled=_count(texts, "cancelled"),
+            skipped=_count(texts, "skipped"),
         )
     except READ_ERRORS as error:
         raise UnrecognizedData(
