@@ -98,7 +98,9 @@ class TaskConsumer:
         """A commit loop was woken, and has not taken the outcomes yet."""
         self._claim_requested = False
         self._probes: list[asyncio.Future[int]] = []
-        self._due_timer: asyncio.TimerHandle | None = None
+        self._due_timer: asyncio.Handle | None = None
+        """Not a TimerHandle: for a time that has passed, uvloop returns one without `when`."""
+        self._due_at = 0.0
         self._connections: list[DedicatedConnection] = []
         self._tasks = BackgroundTasks(context.on_failure)
         self._claim_task: asyncio.Task[None] | None = None
@@ -213,9 +215,10 @@ class TaskConsumer:
         loop = asyncio.get_running_loop()
         moment = loop.time() + next_due_ms / 1000 + 0.001
         if self._due_timer is not None:
-            if self._due_timer.when() <= moment:
+            if self._due_at <= moment:
                 return
             self._due_timer.cancel()
+        self._due_at = moment
         self._due_timer = loop.call_at(moment, self._on_due)
 
     def _on_due(self) -> None:
