@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -50,7 +51,11 @@ def environment(**changes: str) -> dict[str, str]:
         values["COORDQ_PROJECT"] = str(project_folder())
     values |= changes
     home = Path(__file__).resolve().parents[1]
-    if home.name not in {"site-packages", "dist-packages"}:
+    # An editable install needs no path, and the checkout's `workers` would hide the user's.
+    on_path = False
+    with suppress(OSError):
+        on_path = any(Path(folder).resolve() == home for folder in sys.path)
+    if on_path and home.name not in {"site-packages", "dist-packages"}:
         known = values.get("PYTHONPATH")
         values["PYTHONPATH"] = f"{known}{os.pathsep}{home}" if known else str(home)
     return values

@@ -79,3 +79,16 @@ def test_producer_worker_and_handler_name_the_same_server(home: Path) -> None:
         assert client.tasks.result(enqueued.stdout.strip(), timeout=60) == url
     assert f"Redis {url}, namespace main" in enqueued.stderr
     assert f"Redis {url}, namespace main" in worker.stderr
+
+
+@pytest.mark.live
+def test_a_checkout_of_coordq_hides_no_folder_of_the_project(home: Path) -> None:
+    """Both have a folder `workers`, and only that of coordq has an `__init__.py`."""
+    project = home / "one/shop"
+    (project / "workers").mkdir()
+    (project / "workers/mine.py").write_text(AGENT)
+    command = [sys.executable, "-m", "coordq", "worker", "workers.mine", "--burst"]
+
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 0, done.stderr
