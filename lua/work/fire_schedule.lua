@@ -3,7 +3,7 @@ work/fire_schedule: enqueues the task for one due occurrence of a schedule, or s
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  epoch     of the leader; "" when the schedule is run by hand
+ARGV[1]  epoch     of the leader; "" for a caller that does not lead
 ARGV[2]  name      the schedule
 ARGV[3]  version   as the caller read it
 ARGV[4]  due_ms    the occurrence that is due, as the caller read it; "" by hand
@@ -12,11 +12,13 @@ ARGV[6]  next_ms   the occurrence after it, or inf; "" by hand
 ARGV[7]  words     the occurrence in words, for events
 ARGV[8]  missed    how many missed occurrences are skipped
 ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
-ARGV[10] on_full   wait (the occurrence stays due) | reject (it is skipped) | force
-ARGV[11...]        the task, as one group of work/enqueue; nothing when all occurrences are skipped
+ARGV[10] policy    which missed occurrences run: skip | one | all
+ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force
+ARGV[12...]        the task, as one group of work/enqueue; nothing when all occurrences are skipped
 
 Returns  {"fired", id}       also when an earlier call did it
          {"skipped", why}    nothing was enqueued, and the schedule continues with the next occurrence
+         {"waiting", id}     the occurrence stays due, because that run has not ended; only under the policy all
          {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
          {"changed"}         the schedule, or what is due, is not as the caller read it: nothing was changed; so
                              no occurrence runs twice, whoever else leads or has led
@@ -26,7 +28,7 @@ Returns  {"fired", id}       also when an earlier call did it
 
 A run by hand ignores pauses and earlier runs.
 ]]
-local requests_at, make_room = 10, nil
+local requests_at, make_room = 11, nil
 --- @include lib/clock
 --- @include lib/epoch
 --- @include lib/record
@@ -41,8 +43,9 @@ local requests_at, make_room = 10, nil
 --- @include lib/read_only
 --- @include lib/create_tasks
 local RUNS_MAX = 20
+local UNCHECKED_MAX_MS = 2000 -- a scheduler looks at a due schedule every second
 local epoch, name, words, missed = ARGV[1], ARGV[2], ARGV[7], tonumber(ARGV[8])
-local manual, id = ARGV[4] == '', ARGV[21]
+local manual, id = ARGV[4] == '', ARGV[22]
 local key = KEYS[1] .. 'schedule:' .. name
 
 local function report(what, detail)
@@ -93,14 +96,35 @@ local function cancel_all(tasks)
   flush_changes()
 end
 
+-- Returns the time up to which occurrences count as missed: when a scheduler last came back after an absence.
+local function update_missed_until(slot)
+  local facts = redis.call('HMGET', key, 'checked', 'missed_until')
+  local was_absent = now - math.max(slot, tonumber(facts[1] or 0) or 0) > UNCHECKED_MAX_MS
+  local missed_until = was_absent and now or tonumber(facts[2] or 0) or 0
+  redis.call('HSET', key, 'checked', now, 'missed_until', missed_until)
+  return missed_until
+end
+
+-- Whether the occurrence waits for a run that has not ended. A missed one is never skipped. Besides, a run that was
+-- enqueued late gets as much time as it would have had, before it counts as overlapping.
+local function must_wait(runs, run)
+  local slot = tonumber(ARGV[5])
+  local was_missed = slot <= update_missed_until(slot)
+  if not run then return false end
+  if was_missed and ARGV[9] == 'skip' then return true end
+  local run_slot, enqueued = string.match(runs, '(%d+) ' .. run.id .. ' %S+ (%d+)')
+  return run_slot and run_slot ~= '0' and now - tonumber(enqueued) < slot - tonumber(run_slot)
+end
+
 local function fire(runs)
   local live = (manual or ARGV[9] == 'queue') and {} or live_runs(runs)
+  if ARGV[10] == 'all' and not manual and must_wait(runs, live[1]) then return { 'waiting', live[1].id } end
   if #live > 0 and ARGV[9] == 'skip' then return skip('run ' .. live[1].id .. ' has not ended') end
   local reply = create_tasks()
-  if reply[2] == '-' then return queue_full_reply(ARGV[12]) end
+  if reply[2] == '-' then return queue_full_reply(ARGV[13]) end
   if reply[1] == 'full' then
     if manual then return reply end
-    return skip('queue ' .. ARGV[12] .. ' is full')
+    return skip('queue ' .. ARGV[13] .. ' is full')
   end
   record_run(runs)
   advance()

@@ -8,6 +8,7 @@ from itertools import islice
 from typing import Final
 
 from coordq.client.operations.operation import Operation
+from coordq.engine.call import Call
 from coordq.errors import Conflict, InvalidSchedule, ScheduleNotFound, UnrecognizedData
 from coordq.fleet.election import get_leader
 from coordq.names import check_name
@@ -50,6 +51,13 @@ def _with_warnings(page: SchedulePage) -> Operation[list[ScheduleView]]:
             return NO_SUPERVISOR
         if page.now_ms - (view.next_ms or 0) < OVERDUE_MS:
             return ""
+        is_serial = view.schedule.missed == "all" and view.schedule.overlap != "queue"
+        last = view.runs[0] if view.runs else None
+        if is_serial and last and last.state not in {"succeeded", "failed", "cancelled"}:
+            return (
+                f"Schedule {view.name!r} makes up for missed runs one at a time, and waits for "
+                f"the last one. See `coordq why {last.id}`."
+            )
         return (
             f"Schedule {view.name!r} is overdue: its queue is full, the fleet is read-only, or "
             "the supervisor is behind. See `coordq stats` and `coordq fleet status`."
@@ -108,23 +116,41 @@ def add(
             yield store.delete_schedule(shard, made.name)
         anchor = _anchor(made, readable, seen.now_ms)
         next_ms = occurrences.next_occurrence(made, anchor_ms=anchor, after_ms=seen.now_ms)
-        if next_ms is None:
+        if next_ms is None and not _still_due(made, readable, seen.now_ms):
             raise InvalidSchedule(
                 f"Schedule {made.name!r} would never run: no slot lies between now and its end.",
                 field="end",
             )
         is_paused = paused or (readable is not None and readable.paused)
-        done: int | None = yield store.set_schedule(
-            shard,
-            made,
-            expected_version=0 if readable is None else readable.version,
-            anchor_ms=anchor,
-            next_ms=None if is_paused else next_ms,
-            paused=is_paused,
-        )
+        done: int | None = yield _set(shard, made, readable, now_ms=seen.now_ms, paused=is_paused)
         if done is not None:
             view = yield from get(shards, made.name)
             return replace(view, change="added" if old is None else "replaced")
+
+
+def _set(
+    shard: int, made: Schedule, old: ScheduleView | None, *, now_ms: int, paused: bool
+) -> Call[int | None]:
+    """Returns the call that stores a schedule in place of `old`, whose due occurrences it keeps."""
+    anchor, due = _anchor(made, old, now_ms), _still_due(made, old, now_ms)
+    next_ms = (
+        due[0] if due else occurrences.next_occurrence(made, anchor_ms=anchor, after_ms=now_ms)
+    )
+    return store.set_schedule(
+        shard,
+        made,
+        expected_version=old.version if old else 0,
+        expected_next_ms=old.next_ms if old else None,
+        anchor_ms=anchor,
+        next_ms=None if paused else next_ms,
+        paused=paused,
+        kept=occurrences.KeptOccurrences(now_ms, due) if due else None,
+    )
+
+
+def _still_due(made: Schedule, old: ScheduleView | None, now_ms: int) -> tuple[int, ...]:
+    due = old.due_ms(now_ms) if old else []
+    return tuple(one for one in due if made.end_ms is None or one < made.end_ms)
 
 
 def _anchor(made: Schedule, old: ScheduleView | None, now_ms: int) -> int:
@@ -163,17 +189,7 @@ def pause(shards: int, name: str, *, paused: bool) -> Operation[ScheduleView]:
         seen, view = yield from _known(shards, name)
         if view.paused == paused:
             return (yield from _with_warnings(seen))[0]
-        next_ms = occurrences.next_occurrence(
-            view.schedule, anchor_ms=view.anchor_ms, after_ms=seen.now_ms
-        )
-        done: int | None = yield store.set_schedule(
-            shard,
-            view.schedule,
-            expected_version=view.version,
-            anchor_ms=view.anchor_ms,
-            next_ms=None if paused else next_ms,
-            paused=paused,
-        )
+        done: int | None = yield _set(shard, view.schedule, view, now_ms=seen.now_ms, paused=paused)
         if done is not None:
             return (yield from get(shards, name))
 
@@ -208,7 +224,7 @@ def next_runs(shards: int, name: str, amount: int) -> Operation[list[datetime]]:
 
 def upcoming(view: ScheduleView, *, now_ms: int, amount: int) -> list[datetime]:
     """Returns the next runs of a schedule, in its time zone."""
-    due = [] if view.next_ms is None or view.next_ms > now_ms else [view.next_ms]
+    due = view.due_ms(now_ms)[:1]
     rest = occurrences.occurrences_after(view.schedule, anchor_ms=view.anchor_ms, after_ms=now_ms)
     wanted = min(amount, SHOWN_MAX)
     found = [*due, *islice(rest, wanted)][:wanted]

@@ -45,14 +45,15 @@ class SchedulesAPI(APIBase):
         Logs a warning if no supervisor runs to fire it.
 
         task: a name, or a task function, which checks `args` and brings its queue and options.
-        every, cron: when it runs: an interval in seconds or as a timedelta, or five cron fields.
+        every, cron: when it runs: an interval (seconds, a timedelta or "5m"), or five cron fields.
         tz: time zone of cron. Default: "UTC".
         overlap: skip, queue or cancel-oldest, when the last task has not ended.
-        missed: skip, one or all, of the runs that no supervisor was there for.
+        missed: skip, one or all, of the runs that no supervisor was there for. With all
+            they run one after the other, unless overlap is queue.
         start, end, jitter: when it begins and ends, and a random delay.
         paused: it waits for `resume`.
-        replace: whether it replaces another schedule of this name, whose history it keeps.
-            Default: only one of the same task.
+        replace: whether it replaces another schedule of this name, whose history and due runs it
+            keeps. Default: only one of the same task.
         Other options are those of coordq.TaskOptions, for each task.
 
         Raises InvalidSchedule and other InvalidInput, Conflict, RedisFull, RedisUnreachable.
@@ -76,7 +77,7 @@ class SchedulesAPI(APIBase):
         return self._run(schedules.pause(self._shards, name, paused=True))
 
     def resume(self, name: str) -> ScheduleView:
-        """Goes on with the next run. Runs during the pause are not made up for."""
+        """Goes on, also with runs that were due before the pause, but not those during it."""
         return self._run(schedules.pause(self._shards, name, paused=False))
 
     def trigger(self, name: str) -> TaskHandle[Any]:

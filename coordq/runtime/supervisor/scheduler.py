@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from typing import ClassVar, Final
+from typing import ClassVar, Final, NamedTuple
 
 from coordq.errors import CoordqError, ReadOnly, RedisUnreachable, StaleEpoch
 from coordq.fleet.leader_events import add_leader_events
@@ -23,6 +23,17 @@ CHECK_S: Final = 1.0
 """How often to check for a new schedule that is due before all others."""
 AT_ONCE: Final = 50
 """Missed occurrences of one schedule that are made up for before the others have their turn."""
+WAIT_MIN_S: Final = 0.05
+"""The shortest pause while an occurrence waits for a run; it grows with the age of that run."""
+
+
+class _NextCheck(NamedTuple):
+    in_s: float
+    is_blocked: bool = False
+    """The occurrence could not fire, and stays due."""
+
+
+_BLOCKED: Final = _NextCheck(CHECK_S, is_blocked=True)
 
 
 class Scheduler(ShardService):
@@ -47,39 +58,37 @@ class Scheduler(ShardService):
             # what was fired is not found again: skip only what stays due
             seen = await term.run(store.get_due_schedules(shard, offset=still_due))
             for view in seen.schedules:
-                pause = await self._fire(term, shard, view, seen.now_ms)
-                if pause is None:
-                    still_due += 1
-                else:
-                    pause_s = min(pause_s, pause)
+                check = await self._fire(term, shard, view, seen.now_ms)
+                still_due += check.is_blocked
+                pause_s = min(pause_s, check.in_s)
             if len(seen.schedules) < store.PAGE:
                 return min(pause_s, _until_next(seen))
 
     async def _fire(
         self, term: LeadershipTerm, shard: int, view: ScheduleView, now_ms: int
-    ) -> float | None:
-        """Fire one schedule; the seconds until its next occurrence, or None if this stays due."""
+    ) -> _NextCheck:
+        """Fire one schedule; returns when to look at it again."""
         if view.problem:
             await self._report_unreadable(term, shard, view)
-            return None
+            return _BLOCKED
         try:
             return await self._catch_up(term, shard, view, now_ms)
         except (StaleEpoch, RedisUnreachable):
             raise
         except ReadOnly:  # no new tasks are created; the occurrence stays due
             self.counts["stopped"] += 1
-            return None
+            return _BLOCKED
         except CoordqError as error:  # one schedule must not stop the others
             self._failures[view.name] += 1
             self._record_failure(error, self._failures[view.name])
-            return None
+            return _BLOCKED
 
     async def _catch_up(
         self, term: LeadershipTerm, shard: int, view: ScheduleView, now_ms: int
-    ) -> float | None:
+    ) -> _NextCheck:
         due_ms = view.next_ms or 0
         found = occurrences.choose_missed(
-            view.schedule, anchor_ms=view.anchor_ms, due_ms=due_ms, now_ms=now_ms
+            view.schedule, anchor_ms=view.anchor_ms, due_ms=due_ms, now_ms=now_ms, kept=view.kept
         )
         for slot_ms, next_ms, passed in _steps(found):
             call = store.fire_schedule(
@@ -93,11 +102,16 @@ class Scheduler(ShardService):
             outcome = (await term.run(call)).outcome
             self.counts[outcome] += 1
             if outcome in {"full", "changed"}:
-                return None
+                return _BLOCKED
+            if outcome == "waiting":
+                since_ms = (
+                    view.runs[0].enqueued_ms if view.runs and due_ms == view.next_ms else now_ms
+                )
+                return _NextCheck(max(WAIT_MIN_S, (now_ms - since_ms) / 1000 / 4), is_blocked=True)
             self._failures.pop(view.name, None)
             self.counts["missed"] += passed
             due_ms = next_ms or 0
-        return CHECK_S if not due_ms else max(0.0, (due_ms - now_ms) / 1000)
+        return _NextCheck(max(0.0, (due_ms - now_ms) / 1000) if due_ms else CHECK_S)
 
     async def _report_unreadable(
         self, term: LeadershipTerm, shard: int, view: ScheduleView

@@ -45,7 +45,7 @@ class DeclaredSchedule:
     def __init__(self, task: TaskFunction[..., Any], given: object) -> None:
         if isinstance(given, Mapping):
             self._options = dict(given)
-        elif isinstance(given, str) and not parse_duration(given):
+        elif isinstance(given, str) and parse_duration(given) is None:
             self._options = {"cron": given}
         else:
             self._options = {"every": given}

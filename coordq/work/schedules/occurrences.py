@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
+from cronsim.cronsim import Field
 
 from coordq.errors import InvalidSchedule
 from coordq.suggestions import closest
@@ -52,6 +53,14 @@ FIELDS: Final = {
     "month": "1-12 or jan-dec",
     "day-of-week": "0-7 or sun-sat (0 and 7 are sun), 5#2 (the 2nd fri) or 5L (the last)",
 }
+_STEP_RULES: Final = {
+    "minute": (Field.MINUTE, 60),
+    "hour": (Field.HOUR, 24),
+    "day-of-month": (Field.DAY, None),
+    "month": (Field.MONTH, 12),
+    "day-of-week": (Field.DOW, 7),
+}
+"""The parser of each field, and the step after which it repeats: `*/60` is every 60 minutes."""
 _DAYS_NOT_IN_EVERY_MONTH: Final = (30, 31)
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - what a clock shows, in any zone
 
@@ -79,7 +88,26 @@ def check_cron(text: object) -> str:
         raise _bad_field(text, expression, str(error)) from error
     if first is None:
         raise _bad_cron(text, "no date in fifty years matches it")
+    _check_steps(text, expression)
     return expression
+
+
+def _check_steps(text: str, expression: str) -> None:
+    for field, part in zip(FIELDS, expression.upper().split(), strict=True):
+        for term in part.split(","):
+            if _has_unusable_step(field, term):
+                raise _bad_cron(
+                    text,
+                    f"the step of the {field} {term!r} does not fit into its range, and cron does "
+                    "not count beyond that. For an interval use `every`, such as 90m",
+                )
+
+
+def _has_unusable_step(field: str, term: str) -> bool:
+    """Whether a valid term has a step that is never taken: `*/90` would mean minute 0."""
+    step = int(term.partition("/")[2] or 1)
+    parser, period = _STEP_RULES[field]
+    return step not in {1, period} and len(parser.parse(term)) == 1
 
 
 def _bad_field(text: object, expression: str, problem: str) -> InvalidSchedule:
@@ -231,8 +259,33 @@ class MissedOccurrences:
     """The first one that is still to come."""
 
 
+@dataclass(frozen=True, slots=True)
+class KeptOccurrences:
+    """The occurrences that were due when a schedule was last replaced, paused or resumed."""
+
+    changed_ms: int
+    """When that was. The schedule's own times count from then on."""
+    occurrences: tuple[int, ...]
+
+
+def due_occurrences(
+    schedule: Schedule, *, anchor_ms: int, due_ms: int, now_ms: int, kept: KeptOccurrences | None
+) -> list[int]:
+    """The latest thousand occurrences from `due_ms` until now, oldest first."""
+    found, after_ms = [due_ms], due_ms
+    if kept is not None:
+        found += [one for one in kept.occurrences if one > due_ms]
+        after_ms = max(due_ms, kept.changed_ms)
+    return [*found, *_latest_occurrences(schedule, anchor_ms, after_ms, now_ms)][-MISSED_MAX:]
+
+
 def choose_missed(
-    schedule: Schedule, *, anchor_ms: int, due_ms: int, now_ms: int
+    schedule: Schedule,
+    *,
+    anchor_ms: int,
+    due_ms: int,
+    now_ms: int,
+    kept: KeptOccurrences | None = None,
 ) -> MissedOccurrences:
     """Choose among the occurrences from `due_ms` until now.
 
@@ -240,7 +293,7 @@ def choose_missed(
         the latest thousand. An occurrence that is not late is enqueued under any policy.
     """
     next_ms = next_occurrence(schedule, anchor_ms=anchor_ms, after_ms=now_ms)
-    missed = [due_ms, *_latest_occurrences(schedule, anchor_ms, due_ms, now_ms)][-MISSED_MAX:]
+    missed = due_occurrences(schedule, anchor_ms=anchor_ms, due_ms=due_ms, now_ms=now_ms, kept=kept)
     chosen = missed if schedule.missed == "all" else missed[-1:]
     if schedule.missed == "skip" and now_ms - missed[-1] > ON_TIME_MS:
         chosen = []

@@ -105,17 +105,17 @@ def make_schedule(
     task: str,
     args: Mapping[str, Any] | None = None,
     *,
-    every: float | timedelta | None = None,
+    every: float | str | timedelta | None = None,
     cron: str | None = None,
     tz: str = "UTC",
     overlap: str = "skip",
     missed: str = "one",
     start: datetime | float | None = None,
     end: datetime | float | None = None,
-    jitter: float | timedelta = 0,
+    jitter: float | str | timedelta = 0,
     options: Mapping[str, Any] | None = None,
 ) -> Schedule:
-    """Make a schedule. Times are seconds or timedeltas; for the other arguments see `Schedule`.
+    """Make a schedule. Times are seconds, timedeltas or text like "5m"; see also `Schedule`.
 
     start, end: datetimes, in `tz` if they have no time zone, or seconds since 1970.
     Raises InvalidSchedule, InvalidName, InvalidOption, InvalidArguments, PayloadTooLarge.
@@ -201,11 +201,12 @@ def _check_choice(field: str, value: object, allowed: tuple[str, ...]) -> str:
 def _to_ms(field: str, value: object, *, least_s: float) -> int:
     if isinstance(value, timedelta):
         value = value.total_seconds()
+    elif isinstance(value, str) and (seconds := parse_duration(value)) is not None:
+        value = seconds
     if not is_number(value):
-        seconds = parse_duration(value) if isinstance(value, str) else None
-        hint = f": {field}={seconds:g}" if seconds else ""
         raise InvalidSchedule(
-            f"{field}={value!r:.60} is not a number: use seconds or a timedelta{hint}.", field=field
+            f'{field}={value!r:.60} is not a number: use "5m", seconds or a timedelta.',
+            field=field,
         )
     if not least_s <= value <= DURATION_MAX_S:  # a NaN is not either
         raise InvalidSchedule(

@@ -13,6 +13,7 @@ from coordq.errors import CoordqError
 from coordq.json_fields import JSONFields
 from coordq.stored_data import READ_ERRORS, count_or_zero, read_ms
 from coordq.work.enqueue import TaskRequest, queue_full_error
+from coordq.work.schedules.occurrences import KeptOccurrences, due_occurrences
 from coordq.work.schedules.schedule import Schedule, read_schedule
 from coordq.work.task import BY_LETTER, TaskState
 
@@ -41,7 +42,7 @@ class ScheduleRun(JSONFields):
 class ScheduleView(JSONFields):
     """A schedule and its history."""
 
-    JSON_HIDDEN: ClassVar = ("schedule", "version", "anchor_ms", "paused", "change")
+    JSON_HIDDEN: ClassVar = ("schedule", "version", "anchor_ms", "kept", "paused", "change")
     JSON_PROPERTIES: ClassVar = ("state",)
 
     schedule: Schedule
@@ -51,6 +52,7 @@ class ScheduleView(JSONFields):
     """The next occurrence; None: it is paused or over."""
     anchor_ms: int = 0
     """What intervals are counted from."""
+    kept: KeptOccurrences | None = None
     paused: bool = False
     added_ms: int = 0
     fired: int = 0
@@ -85,6 +87,20 @@ class ScheduleView(JSONFields):
         if self.paused:
             return "paused"
         return "over" if self.next_ms is None else "active"
+
+    def due_ms(self, now_ms: int) -> list[int]:
+        """The occurrences that are due and have not fired; if paused, those from before."""
+        if self.paused:
+            return list(self.kept.occurrences) if self.kept else []
+        if self.next_ms is None or self.next_ms > now_ms:
+            return []
+        return due_occurrences(
+            self.schedule,
+            anchor_ms=self.anchor_ms,
+            due_ms=self.next_ms,
+            now_ms=now_ms,
+            kept=self.kept,
+        )
 
     def to_json(self) -> dict[str, Any]:
         """The fields of the schedule and of its history."""
@@ -124,8 +140,10 @@ def set_schedule(
     anchor_ms: int,
     next_ms: int | None,
     paused: bool,
+    expected_next_ms: int | None = None,
+    kept: KeptOccurrences | None = None,
 ) -> Call[int | None]:
-    """Set a schedule if its version is still `expected_version` (0: there is none).
+    """Set a schedule if its version (0: there is none) and next occurrence are as expected.
 
     The reply is its new version; None: another client was faster.
     """
@@ -136,6 +154,8 @@ def set_schedule(
         anchor_ms,
         _ms_or_inf(next_ms),
         int(paused),
+        _ms_or_inf(expected_next_ms),
+        " ".join(map(str, (kept.changed_ms, *kept.occurrences))) if kept else "",
     )
     return Call(
         "work/set_schedule", shard, args, lambda reply: reply[1] if reply[0] == b"ok" else None
@@ -151,8 +171,8 @@ class FireResult(NamedTuple):
     """What became of an occurrence."""
 
     outcome: str
-    """fired, skipped, full (it stays due) or changed (the schedule has changed since it was read:
-    nothing was done)."""
+    """fired, skipped, full or waiting (it stays due), or changed (the schedule has changed since it
+    was read: nothing was done)."""
     detail: str = ""
     """The id of the task, or the reason."""
 
@@ -161,7 +181,7 @@ def fire_schedule(
     view: ScheduleView,
     *,
     shard: int,
-    epoch: int,
+    epoch: int | None,
     occurrence_ms: int | None,
     next_ms: int | None,
     skipped: int,
@@ -176,7 +196,7 @@ def fire_schedule(
     request = (
         None if occurrence_ms is None else view.schedule.task_request(occurrence_ms, shard=shard)
     )
-    schedule_args = (epoch, view.name, view.version, view.next_ms or 0)
+    schedule_args = ("" if epoch is None else epoch, view.name, view.version, view.next_ms or 0)
     return _fire_call(
         shard,
         (*schedule_args, shown_ms, _ms_or_inf(next_ms), description, skipped),
@@ -202,7 +222,12 @@ def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
 def _fire_call(
     shard: int, schedule_args: tuple[Argument, ...], schedule: Schedule, request: TaskRequest | None
 ) -> Call[FireResult]:
-    args = (*schedule_args, schedule.overlap, schedule.options.get("on_full", "wait"))
+    args = (
+        *schedule_args,
+        schedule.overlap,
+        schedule.missed,
+        schedule.options.get("on_full", "wait"),
+    )
     if request is not None:
         args = (*args, *request.template.group_args, request.mailbox, 1, request.id, request.args)
     return Call("work/fire_schedule", shard, args, _read_fire_result)
@@ -241,11 +266,13 @@ def _read_view(
             flat_fields[at].decode(): flat_fields[at + 1] for at in range(0, len(flat_fields), 2)
         }
         last = read_ms(fields.get("last", 0))
+        kept = [read_ms(word) for word in fields.get("kept", b"").split()]
         return ScheduleView(
             schedule=read_schedule(name, fields["what"]),
             version=int(fields["version"]),
             next_ms=_ms(score),
             anchor_ms=read_ms(fields["anchor"]),
+            kept=KeptOccurrences(kept[0], tuple(kept[1:])) if kept else None,
             paused=fields["paused"] == b"1",
             added_ms=read_ms(fields["added"]),
             fired=count_or_zero(fields.get("fired")),

@@ -8,8 +8,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from coordq.client.client import Client
+from coordq.client.operations import schedules
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import StaleEpoch
 from coordq.runtime.supervisor.scheduler import AT_ONCE, CHECK_S, Scheduler
@@ -294,3 +297,107 @@ def test_crash_of_the_leader_neither_skips_nor_repeats_a_run(
     slots = sorted(task.spec.occurrence_ms for task in client.tasks.list(limit=1000))
     assert slots == [after.anchor_ms + 1000 * (n + 1) for n in range(after.fired)]
     assert schedule_client.shard.queue().enqueued == after.fired
+
+
+# -- due is due -----------------------------------------------------------------------------------
+
+
+def miss_hours(schedule_client: ScheduleClient, hours: int, name: str = "s") -> list[int]:
+    """Let an hourly schedule have missed some occurrences, the last one ten minutes ago."""
+    shard = schedule_client.shard
+    first = shard.now_ms() - 600_000 - (hours - 1) * HOUR_MS
+    shard.execute("HSET", shard.key(f"schedule:{name}"), "anchor", first)
+    shard.execute("ZADD", shard.key("schedules"), first, name)
+    return [first + n * HOUR_MS for n in range(hours)]
+
+
+CHANGES: list[Any] = [
+    "pause",
+    "resume",
+    "fire",
+    {},
+    {"args": {"n": 1}},
+    {"every": "25m"},
+    {"cron": "7 3 29 2 *"},
+]
+
+
+def test_no_changes_lose_repeat_or_invent_an_occurrence(
+    client: Client, schedule_client: ScheduleClient, lead: Lead
+) -> None:
+    """Deploys and pauses come in any order, also in the middle of making up for missed runs."""
+
+    def fire_and_end_the_run() -> None:
+        lead(run_once)
+        for run in schedule_client.view().runs:
+            if run.state == "ready":
+                client.tasks.cancel(run.id)
+
+    @settings(max_examples=25, deadline=None)
+    @given(st.lists(st.sampled_from(CHANGES), max_size=6))
+    def check(changes: list[Any]) -> None:
+        schedule_client.shard.run(store.delete_schedule(0, "s"))
+        schedule_client.add(missed="all")
+        due = miss_hours(schedule_client, 3)
+
+        for change in [*changes, "resume", *["fire"] * 4]:
+            if change == "fire":
+                fire_and_end_the_run()
+            elif isinstance(change, str):
+                getattr(client.schedules, change)("s")
+            else:
+                schedule_client.add(missed="all", replace=True, **change)
+
+        assert [run.slot_ms for run in reversed(schedule_client.view().runs)] == due
+
+    check()
+
+
+def test_a_change_that_races_a_firing_does_not_repeat_it(
+    schedule_client: ScheduleClient, lead: Lead
+) -> None:
+    """The client has read the occurrence as due, and would store it so."""
+    schedule_client.add()
+    miss_hours(schedule_client, 1)
+    pausing: Any = schedules.pause(1, "s", paused=True)
+    write = pausing.send(schedule_client.shard.run(next(pausing)))
+
+    lead(run_once)
+
+    assert schedule_client.shard.run(write) is None
+
+
+@pytest.mark.parametrize("overlap", ["skip", "cancel-oldest"])
+def test_missed_runs_wait_for_each_other(
+    client: Client, schedule_client: ScheduleClient, lead: Lead, overlap: str
+) -> None:
+    """They neither skip nor cancel each other, and no two run at once."""
+    schedule_client.add(missed="all", overlap=overlap)
+
+    for count, slot in enumerate(miss_hours(schedule_client, 3), 1):
+        lead(run_once)
+        lead(run_once)
+        view = schedule_client.view()
+
+        assert (view.fired, view.skipped) == (count, 0)
+        assert (view.runs[0].slot_ms, view.runs[0].state) == (slot, "ready")
+        client.tasks.cancel(view.runs[0].id)
+
+
+@pytest.mark.parametrize(
+    ("overlap", "was_missed", "outcome"),
+    [("skip", True, "waiting"), ("skip", False, "skipped"), ("cancel-oldest", True, "fired")],
+)
+def test_a_run_that_outlasts_its_interval_overlaps(
+    schedule_client: ScheduleClient, overlap: str, outcome: str, *, was_missed: bool
+) -> None:
+    """Or a slow task would never catch up, and a hanging one never be cancelled."""
+    shard = schedule_client.shard
+    schedule_client.add(missed="all", overlap=overlap)
+    run = schedule_client.fire().detail
+    before = miss_hours(schedule_client, 1)[0] - HOUR_MS
+    checked = before if was_missed else shard.now_ms() + HOUR_MS
+    fields = ("runs", f"{before} {run} - {before}", "checked", checked, "missed_until", 0)
+    shard.execute("HSET", shard.key("schedule:s"), *fields)
+
+    assert shard.run(schedule_client.fire_call(schedule_client.view())).outcome == outcome

@@ -75,7 +75,7 @@ def test_a_deploy_replaces_and_deletes_and_an_old_worker_does_not_undo_it(
 
 
 @pytest.mark.parametrize(
-    "schedule", ["0 25 * * *", "5m", 0, True, {}, {"every": 5, "evry": 1}, [{"every": 5}] * 2]
+    "schedule", ["0 25 * * *", "0s", 0, True, {}, {"every": 5, "evry": 1}, [{"every": 5}] * 2]
 )
 def test_a_wrong_declaration_is_refused_at_import(schedule: Any) -> None:
     """Nobody should learn of a mistake from a report that did not come."""

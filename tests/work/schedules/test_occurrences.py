@@ -9,8 +9,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from coordq.errors import InvalidSchedule
 from coordq.work.schedules import occurrences
-from coordq.work.schedules.occurrences import MISSED_MAX, MissedOccurrences
+from coordq.work.schedules.occurrences import MISSED_MAX, MissedOccurrences, check_cron
 from coordq.work.schedules.schedule import Schedule, make_schedule
 
 HOUR_MS = 3_600_000
@@ -291,3 +292,17 @@ def test_after_the_end_nothing_occurs() -> None:
     assert occurrences.choose_missed(
         made, anchor_ms=0, due_ms=60_000, now_ms=10_000_000
     ) == MissedOccurrences((60_000, 120_000), 0, None)
+
+
+@pytest.mark.parametrize(("field", "longest"), list(enumerate([60, 24, 30, 12, 7])))
+def test_a_step_is_refused_if_it_is_longer_than_its_field(field: int, longest: int) -> None:
+    """`*/90` would run every hour."""
+
+    def with_term(term: str) -> str:
+        return " ".join(term if at == field else "*" for at in range(5))
+
+    for step in range(1, longest + 1):
+        check_cron(with_term(f"*/{step}"))
+    for term in ("2-4/5", "1,*/90", "3/90", *(f"*/{n}" for n in range(longest + 1, 99))):
+        with pytest.raises(InvalidSchedule, match="use `every`"):
+            check_cron(with_term(term))

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from coordq import Agent
 from coordq.errors import InvalidInput
 from coordq.ids import shard_of
 from coordq.work.handlers.backoff import Backoff
@@ -24,7 +25,7 @@ BAD = [
     ({"every": math.nan}, "invalid-schedule", "is not a number"),
     ({"every": math.inf}, "invalid-schedule", "ten years"),
     ({"every": 10**30}, "invalid-schedule", "ten years"),
-    ({"every": "5m"}, "invalid-schedule", "seconds or a timedelta: every=300"),
+    ({"every": "5 months"}, "invalid-schedule", 'use "5m", seconds'),
     ({"every": "often"}, "invalid-schedule", "seconds or a timedelta."),
     ({"every": True}, "invalid-schedule", "seconds or a timedelta"),
     ({"cron": ""}, "invalid-schedule", '"0 9 * * mon-fri"'),
@@ -170,3 +171,16 @@ def test_jitter_is_the_same_for_all_callers() -> None:
     assert len(set(delays.values())) > 10
     assert made.task_request(60_000, shard=0).template.delay == f"@{60_000 + delays[60_000]}"
     assert made.task_request(0, shard=0).template.delay == "0", "by hand is now"
+
+
+def test_an_interval_may_be_text() -> None:
+    """It reads as on the command line, also beside a task."""
+    agent = Agent("timed")
+
+    @agent.task(schedule="5s")
+    def poll() -> None: ...
+
+    assert agent.schedules["poll"].build().every_ms == 5000
+    assert make_schedule("s", "job", every="1h30m", jitter="2s") == make_schedule(
+        "s", "job", every=5400, jitter=2
+    )
