@@ -179,12 +179,17 @@ def signal_waiters(root: str, name: str) -> str:
 
 
 def signal(root: str, name: str) -> str:
-    """A signal for tasks that wait for it later: STRING, JSON, expires."""
+    """Signals that are kept for tasks that wait later: ZSET of their numbers, expires."""
     return f"{root}signal:{name}"
 
 
+def signal_value(root: str, name: str, number: str) -> str:
+    """The value of a kept signal: STRING, JSON, expires."""
+    return f"{root}signal-value:{name}:{number}"
+
+
 def answer_nonce(root: str, nonce: str) -> str:
-    """An approval or signal that was handled already: STRING, expires."""
+    """An approval or signal that was handled, after its kind and task or name: STRING, expires."""
     return f"{root}answer-nonce:{nonce}"
 
 

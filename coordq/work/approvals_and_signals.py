@@ -97,7 +97,7 @@ def send_signal(
     value: JSON that they receive. ttl: seconds (or a timedelta) during which tasks that wait later
         receive it too. nonce: the same for all pages and shards of one signal.
 
-    Raises InvalidName, InvalidInput, PayloadTooLarge.
+    Raises InvalidName, InvalidInput, PayloadTooLarge. The reply raises Conflict: too many are kept.
     """
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not is_number(seconds):
@@ -105,9 +105,17 @@ def send_signal(
     if not 0 <= seconds <= KEEP_MAX_S:
         raise InvalidInput(f"ttl={ttl!r}: a signal is kept for 0 to {KEEP_MAX_S:,} seconds.")
     args = (check_name("signal", name), dump_value(value), round(seconds * 1000), nonce)
-    return Call(
-        "work/send_signal", shard, args, lambda reply: SignalResult(reply[0], reply[1] == 1)
-    )
+
+    def read(reply: Any) -> SignalResult:
+        if reply[0] == b"full":
+            raise Conflict(
+                f"Signal {name!r} was refused: 1,000 of that name are kept already. Send it when "
+                "some have expired, and use a shorter ttl or more names.",
+                name=name,
+            )
+        return SignalResult(reply[0], reply[1] == 1)
+
+    return Call("work/send_signal", shard, args, read)
 
 
 def dump_value(value: Any) -> bytes:

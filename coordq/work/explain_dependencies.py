@@ -66,7 +66,8 @@ def _describe_wait(task: Task, wait: Mapping[str, Any]) -> str:
     match wait.get("kind"):
         case "approval":
             key = f" of {wait['key']!r}" if wait.get("key") else ""
-            return f"for an approval{key}: `coordq approve {task.id}`"
+            number = f" (#{wait['occurrence']})" if wait.get("occurrence", 1) != 1 else ""
+            return f"for an approval{key}{number}: `coordq approve {task.id}`"
         case "signal":
             return f"for the signal {wait.get('name')!r}: `coordq signal {wait.get('name')}`"
         case "tasks":

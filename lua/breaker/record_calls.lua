@@ -57,7 +57,7 @@ local function end_try()
   end
 end
 
-if redis.call('SET', KEYS[1] .. 'event-nonce:' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then
+if redis.call('SET', KEYS[1] .. 'event-nonce:breaker:' .. subject .. ':' .. nonce, '1', 'NX', 'PX', REMEMBERED_MS) then
   if calls > 0 then
     breaker.add_calls(calls, failures, slow)
     redis.call('HINCRBY', breaker.key(), 'calls', calls)

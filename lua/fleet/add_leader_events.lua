@@ -20,7 +20,8 @@ local REMEMBERED_MS = 60000
 redis.call('PERSIST', KEYS[1] .. 'lease')
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
-if not redis.call('SET', KEYS[1] .. 'event-nonce:' .. ARGV[2], '1', 'NX', 'PX', REMEMBERED_MS) then return 0 end
+local nonce_key = KEYS[1] .. 'event-nonce:leader:' .. ARGV[2]
+if not redis.call('SET', nonce_key, '1', 'NX', 'PX', REMEMBERED_MS) then return 0 end
 local epoch = ARGV[1] ~= '' and ARGV[1] or '0'
 for i = 3, #ARGV, 3 do add_leader_event(epoch, ARGV[i], ARGV[i + 1], ARGV[i + 2]) end
 return (#ARGV - 2) / 3

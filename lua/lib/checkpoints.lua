@@ -2,11 +2,12 @@
 lib/checkpoints: stores what a task keeps from one run to the next.
 
 HASH checkpoint:<id>, which exists while the record has the flag s:
-  state     the handler's last checkpoint, JSON
+  state     the handler's last checkpoint, JSON; a second line may count the waits before it, for the worker
   wait      what a suspended task waits for, see lib/suspend
   until     when that wait ends at the latest, in milliseconds
   open      how many of the tasks that it waits for have not ended
-  w:<key>   the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}
+  signals   JSON: by name, the number of the last kept signal that it has had, see lib/kept_signals
+  w:<id>    the result of a wait: {"value":...} or {"error":"timeout"|"rejected",...}; null: it is repeated
 ]]
 local function has_checkpoint(task)
   return task.flags ~= '-' and string.find(task.flags, 's', 1, true) ~= nil
@@ -25,13 +26,13 @@ local function delete_checkpoint(task)
   task.flags = flags == '' and '-' or flags
 end
 
--- Deletes the results of failed waits: they would end the handler again as soon as it asks.
+-- Clears the results of failed waits: they would end the handler again as soon as it asks.
 local function clear_failed_waits(task)
   redis.call('PERSIST', KEYS[1] .. 'checkpoint:' .. task.id)
   local flat = redis.call('HGETALL', KEYS[1] .. 'checkpoint:' .. task.id)
   for i = 1, #flat, 2 do
     if string.find(flat[i], '^w:') and string.find(flat[i + 1], '^{"error"') then
-      redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, flat[i])
+      redis.call('HSET', KEYS[1] .. 'checkpoint:' .. task.id, flat[i], 'null')
     end
   end
 end

@@ -2,14 +2,14 @@
 lib/suspend: lets a task wait for tasks, an approval, a signal or a time without holding a slot.
 
 A handler's wait is JSON in checkpoint:<id>, field wait: {"kind":"tasks|approval|signal|time","key":<text>,
-"ids":[...],"name":<signal>}. Its result goes to the field w:<key>, and the handler is run again from its start. A
+"ids":[...],"name":<signal>,"occurrence":<number>,"id":<text>}. The id is unique among the waits of the task; by default
+it is the key. The result goes to the field w:<id>, and the handler is run again from its start. A
 step of a flow that only waits has no handler: its option w says for what (a, or s:<signal>, percent-encoded), and
 the result ends it; if nothing comes within its option y, it fails. What resumes a suspended task:
 
   tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them
   approval  work/resolve_approval
-  signal    work/send_signal, which finds the task in ZSET signal-waiters:<signal>; STRING signal:<signal> is a
-            signal that came earlier and is kept for a while
+  signal    work/send_signal, which finds the task in ZSET signal-waiters:<signal>; or lib/kept_signals
   time      due member z<id>, which is also the timeout of the other waits; the field until says when
 
 Nearly every script includes this and few calls need it, so it is made on first use.
@@ -18,15 +18,17 @@ Nearly every script includes this and few calls need it, so it is made on first 
 
 local function make_waits()
 --- @include lib/cycle
+--- @include lib/kept_signals
   local WAITS_MAX = 1000
   local NO_EDGE = string.rep('0', 22) .. 'ai'
   local NOTHING_CAME = '{"value":null}'
-  local waits = { find_path = find_path }
+  local waits = { find_path = find_path, keep_signal = keep_signal, take_signal = take_signal }
 
   -- Returns a stored wait, or nil when it is invalid.
   local function read_wait(text)
     local fine, wait = pcall(cjson.decode, text)
     if not fine or type(wait) ~= 'table' or type(wait.key) ~= 'string' then return nil end
+    if type(wait.id) ~= 'string' then wait.id = wait.key end
     if wait.kind == 'approval' or wait.kind == 'time' then return wait end
     if wait.kind == 'signal' then return type(wait.name) == 'string' and wait or nil end
     if wait.kind ~= 'tasks' or type(wait.ids) ~= 'table' then return nil end
@@ -65,10 +67,10 @@ local function make_waits()
     if has_checkpoint(task) then redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'wait', 'until') end
   end
 
-  -- Makes the task ready at the head of its list. outcome: for the key of its wait.
+  -- Makes the task ready at the head of its list. outcome: the result of its wait.
   function waits.resume(task, wait, outcome)
     waits.remove(task)
-    if wait then save_checkpoint(task, 'w:' .. wait.key, outcome) end
+    if wait then save_checkpoint(task, 'w:' .. (wait.id or wait.key), outcome) end
     task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
     make_ready(task, true)
@@ -121,7 +123,7 @@ local function make_waits()
 
   -- Returns the value of a signal that came earlier and was kept, as JSON; otherwise the task is registered.
   local function find_or_await_signal(task, wait)
-    local value = redis.call('GET', KEYS[1] .. 'signal:' .. wait.name)
+    local value = take_signal(task, wait)
     if value then return value end
     redis.call('ZADD', KEYS[1] .. 'signal-waiters:' .. wait.name, string.format('%.0f', now_us), task.id)
   end

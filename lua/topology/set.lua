@@ -25,7 +25,7 @@ with an old one notices.
 --- @include lib/leader_event
 local HISTORY_MAX, REMEMBERED_MS = 32, 60000
 local key, history_key, nonce_key = KEYS[1] .. 'topology', KEYS[1] .. 'topology:past',
-  KEYS[1] .. 'event-nonce:' .. ARGV[2]
+  KEYS[1] .. 'event-nonce:topology:' .. ARGV[2]
 -- first, as Redis allows it at maxmemory: operators can act when Redis is full
 redis.call('PERSIST', key)
 local refused = stale_epoch_error(ARGV[1])

@@ -4,7 +4,7 @@ work/checkpoint: stores a checkpoint of a running task, from which its next atte
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  member    "id|fence": the claim; a checkpoint by any other is refused
-ARGV[2]  state     JSON, at most 1 MiB
+ARGV[2]  state     JSON, at most 1 MiB; see lib/checkpoints
 
 Returns  1 stored, 0 the claim is no longer held: nothing was changed
 

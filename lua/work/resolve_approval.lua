@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  id        the task: a handler that waits, or a step of a flow
 ARGV[2]  verdict   approve | reject
-ARGV[3]  key       which of a handler's approvals is meant, "" for the one it waits for now
+ARGV[3]  key       which of a handler's approvals is meant: "<key>" or "<key>#<occurrence>"; "" for the one it waits for now
 ARGV[4]  by        who decides
 ARGV[5]  note      a comment, "" for none
 ARGV[6]  value     JSON that goes with an approval
@@ -53,10 +53,14 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 local task = load_record(ARGV[1])
 if not task then return { redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[1]) == 1 and 'foreign' or 'missing' } end
 local wait = task.state == 'p' and waits.get(task)
-local nonce_key = KEYS[1] .. 'answer-nonce:' .. ARGV[7]
+local nonce_key = KEYS[1] .. 'answer-nonce:approval:' .. task.id .. ':' .. ARGV[7]
 if redis.call('EXISTS', nonce_key) == 1 then return { 'ok' } end
 if not wait or wait.kind ~= 'approval' then return { 'state', task.state } end
-if ARGV[3] ~= '' and ARGV[3] ~= wait.key then return { 'other', wait.key } end
+local occurrence = type(wait.occurrence) == 'number' and wait.occurrence or 1
+local numbered = wait.key .. '#' .. string.format('%.0f', occurrence)
+if ARGV[3] ~= '' and ARGV[3] ~= wait.key and ARGV[3] ~= numbered then
+  return { 'other', occurrence > 1 and numbered or wait.key }
+end
 redis.call('SET', nonce_key, '1', 'PX', REMEMBERED_MS)
 log_decision(task)
 if wait.is_step then

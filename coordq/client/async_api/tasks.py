@@ -268,7 +268,8 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         task_id: the task; or a flow, whose step is named by `step`.
         value: what the task receives.
-        key: which approval of a handler. Default: the one that it waits for now.
+        key: which approval of a handler; "deploy#2" is only the second one with the key "deploy".
+            Default: the one that it waits for now.
 
         Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval.
         """
@@ -288,7 +289,11 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.
 
-        value: JSON that the tasks receive. ttl: seconds for which later waiters still receive it.
+        value: JSON that the tasks receive.
+        ttl: seconds for which it is kept for later waits. Kept signals are a queue: each task
+            receives each of them once, oldest first.
+
+        Raises Conflict when 1,000 signals of that name are kept already.
         """
         return await self._run(approvals.signal(self._shards, name, value, ttl=ttl))
 

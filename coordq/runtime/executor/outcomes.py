@@ -100,7 +100,14 @@ def snoozed(claim: Claim, seconds: float) -> TaskOutcome:
 
 def suspended(claim: Claim, wait: Suspended) -> TaskOutcome:
     """The task gives up its slot until what it waits for has come, or its time is over."""
-    body = {"kind": wait.kind, "key": wait.key, "ids": wait.ids, "name": wait.name}
+    body = {
+        "kind": wait.kind,
+        "key": wait.key,
+        "ids": wait.ids,
+        "name": wait.name,
+        "id": wait.id,
+        "occurrence": wait.occurrence,
+    }
     text = json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
     limit_ms = 0 if wait.timeout_s is None else max(1, _ms(wait.timeout_s))
     return TaskOutcome("suspend", claim.id, claim.fence, text, limit_ms)

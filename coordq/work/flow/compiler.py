@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from pydantic_core import to_json
@@ -41,6 +42,8 @@ class FlowCompiler:
         """Steps that may be skipped although nothing fails."""
         self.map_children: dict[Step, list[tuple[Step, EdgeSpec]]] = {}
         """The steps that wait for the tasks of each dynamic map."""
+        self.occurrences: dict[Step, int] = {}
+        """See `PlannedStep.occurrence`."""
 
     def compile_flow(self, about: dict[str, Any], ttl_s: int, shard: int) -> FlowPlan:
         """The plan. Raises InvalidFlow, PayloadTooLarge."""
@@ -49,7 +52,9 @@ class FlowCompiler:
         if len(self.specs) > STEPS_MAX:
             refuse(self.flow, "", f"it has {len(self.specs):,} tasks; {STEPS_MAX:,} are allowed")
         self._connect()
-        order = ordered(self.flow, self._parents(), lambda step: step.key)
+        parents = self._parents()
+        order = ordered(self.flow, parents, lambda step: step.key)
+        self._number_signals(order, parents)
         flow_id = new_id(shard)
         self.ids = {step: new_id(shard) for step in order}
         steps = tuple(self._planned_step(self.specs[step]) for step in order)
@@ -125,6 +130,20 @@ class FlowCompiler:
 
     # -- steps ---------------------------------------------------------------------------------
 
+    def _number_signals(self, order: Sequence[Step], parents: Mapping[Step, list[Step]]) -> None:
+        """Number the steps that wait for one signal after each other, so that each gets its own."""
+        uses = Counter(spec.signal for spec in self.specs.values() if spec.signal)
+        if all(count == 1 for count in uses.values()):
+            return
+        seen: dict[Step, Counter[str]] = {}
+        for step in order:
+            seen[step], signal = Counter(), self.specs[step].signal
+            for parent in parents[step]:
+                seen[step] |= seen[parent]
+            if uses[signal] > 1:
+                seen[step][signal] += 1
+                self.occurrences[step] = seen[step][signal]
+
     def _planned_step(self, spec: StepSpec) -> PlannedStep:
         step = spec.step
         edges = self.edges[step]
@@ -150,6 +169,7 @@ class FlowCompiler:
             fallback=self.ids[spec.fallback] if spec.fallback else None,
             is_fallback=spec.fallback_of is not None,
             signal=spec.signal,
+            occurrence=self.occurrences.get(step, 1),
         )
 
     def _is_skippable(self, spec: StepSpec, edges: Edges) -> bool:

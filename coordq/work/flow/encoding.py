@@ -90,23 +90,19 @@ def encode_spec(
     flow: str, step: PlannedStep, edges: Sequence[str] = (), fallback_of: str = ""
 ) -> str:
     """The spec line of a step. flow: "" for a task without a flow."""
-    parts = [step.template.spec_line]
-    if flow:
-        parts.append(f"f={flow}")
-    if edges:
-        parts.append(f"e={','.join(edges)}")
-    if step.fallback:
-        parts.append(f"k={step.fallback}")
-    if fallback_of:
-        parts.append(f"a={fallback_of}")
-    if step.delay_ms:
-        parts.append(f"D={step.delay_ms}")
-    waits = f"s:{quote(step.signal, safe='')}" if step.kind == "signal" else _WAITS[step.kind]
-    if waits:
-        parts.append(f"w={waits}")
-    if not flow and step.parents:  # in a flow, the graph has them
-        parts.append(f"B={','.join(edge.parent for edge in step.parents[:DEPENDS_ON_MAX])}")
-    return " ".join(parts)
+    options = {
+        "f": flow,
+        "e": ",".join(edges),
+        "k": step.fallback,
+        "a": fallback_of,
+        "D": step.delay_ms,
+        "w": f"s:{quote(step.signal, safe='')}" if step.kind == "signal" else _WAITS[step.kind],
+        "O": step.occurrence if step.occurrence > 1 else "",
+        # in a flow, the graph has the parents
+        "B": "" if flow else ",".join(edge.parent for edge in step.parents[:DEPENDS_ON_MAX]),
+    }
+    given = "".join(f" {letter}={value}" for letter, value in options.items() if value)
+    return step.template.spec_line + given
 
 
 class FlowEncoder:

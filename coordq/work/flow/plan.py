@@ -69,6 +69,8 @@ class PlannedStep:
     """Whether it is the fallback of another step. Then it has no parents."""
     signal: str = ""
     """The signal that it waits for."""
+    occurrence: int = 1
+    """Its number among steps that wait for this signal one after the other."""
 
 
 @dataclass(frozen=True, slots=True)

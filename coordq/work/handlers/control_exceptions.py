@@ -99,11 +99,17 @@ class Suspended(BaseException):
         ids: Sequence[str] = (),
         name: str = "",
         timeout: float | timedelta | None = None,
+        question: str = "",
+        occurrence: int = 1,
     ) -> None:
         self.kind = kind
         """tasks, approval, signal or time."""
         self.key = key
-        """The name of this wait within the task; its result is stored under it."""
+        """The name of this wait within the task, for people."""
+        self.occurrence = occurrence
+        """Its number among the waits of the task that ask the same, from 1."""
+        self.id = f"{question}#{occurrence}" if question else key
+        """Its result is stored under this, see `wait_state.py`."""
         self.ids = tuple(ids)
         self.name = name
         """Of a signal."""

@@ -7,6 +7,7 @@ no slot meanwhile, and then runs again from its start, on any worker.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -114,7 +115,9 @@ class DurableContext:
     @property
     def state(self) -> Any:
         """The last `checkpoint`, of this run or an earlier one, as JSON; None: there is none."""
-        return self._waits_of_run().state
+        waits = self._waits_of_run()
+        waits.state_was_read = True
+        return waits.state
 
     @property
     def stop_reason(self) -> Suspended | None:
@@ -133,7 +136,7 @@ class DurableContext:
         body = dump_checkpoint(self._claim.spec.name, state)
 
         async def save(backend: ContextBackendProtocol) -> None:
-            await backend.checkpoint(self._claim, body)
+            await backend.checkpoint(self._claim, self._waits_of_run().with_occurrences(body))
             self._waits_of_run().state = read_json(body)  # as a later run will find it
 
         return self._run_on_backend("checkpoint", save)
@@ -199,10 +202,10 @@ class DurableContext:
         ids = [_id_of(one) for one in ((tasks,) if single else tasks)]
         for one in ids:
             self._check_same_shard(one)
-        wait = self._wait("tasks", key, timeout=timeout)
+        wait = self._wait("tasks", key, timeout=timeout, ids=ids)
 
         async def results(backend: ContextBackendProtocol) -> Any:
-            if self._waits_of_run().has_result(wait.key):
+            if self._waits_of_run().has_result(wait.id):
                 self._waits_of_run().get_result(wait)
             found = await backend.get_outcomes(ids) if ids else {}
             unfinished = [
@@ -219,6 +222,11 @@ class DurableContext:
     def wait_approval(self, key: str = "", *, timeout: float | timedelta | None = None) -> Any:
         """Wait until a person approves with `coordq approve <id>`. Returns the value they gave.
 
+        Each call needs an approval of its own, also with the same key.
+
+        key: what is to be approved. Approvals without one differ only by their order, which a
+            deploy may change.
+
         Raises ApprovalRejected, WaitExpired.
         """
         return self._wait_until(self._wait("approval", key, timeout=timeout))
@@ -227,6 +235,8 @@ class DurableContext:
         self, name: str, *, timeout: float | timedelta | None = None, key: str = ""
     ) -> Any:
         """Wait for `client.tasks.signal(name, value)`. Returns the value.
+
+        Of the signals that were sent with a `ttl`, it is the oldest that this task has not had.
 
         Raises WaitExpired.
         """
@@ -244,19 +254,30 @@ class DurableContext:
         return self._waits
 
     def _wait(
-        self, kind: str, key: str, *, timeout: float | timedelta | None, name: str = ""
+        self,
+        kind: str,
+        key: str,
+        *,
+        timeout: float | timedelta | None,
+        name: str = "",
+        ids: Sequence[str] = (),
     ) -> Suspended:
         check_key(key)
         if kind == "signal":
             check_name("signal", name)
-        return Suspended(kind, self._waits_of_run().key(kind, key), name=name, timeout=timeout)
+        question = f"{kind} {_digest(ids) if ids else name} {key}"
+        occurrence = self._waits_of_run().next_occurrence(question)
+        key = key or f"{name or kind}.{occurrence}"
+        return Suspended(
+            kind, key, name=name, timeout=timeout, question=question, occurrence=occurrence
+        )
 
     def _wait_until(self, wait: Suspended) -> Any:
         async def value(_: ContextBackendProtocol) -> Any:
             waits = self._waits_of_run()
-            if wait.kind == "time" and (waits.has_result(wait.key) or not wait.timeout_s):
+            if wait.kind == "time" and (waits.has_result(wait.id) or not wait.timeout_s):
                 return None
-            if waits.has_result(wait.key):
+            if waits.has_result(wait.id):
                 return waits.get_result(wait)
             raise waits.suspend(wait)
 
@@ -282,6 +303,10 @@ class DurableContext:
         if self._cancelled or self._over:
             _stop()
         return work(backend) if self._asynchronous else backend.run_blocking(work(backend))
+
+
+def _digest(ids: Sequence[str]) -> str:
+    return hashlib.blake2b("".join(sorted(ids)).encode(), digest_size=8).hexdigest()
 
 
 def _stop() -> NoReturn:

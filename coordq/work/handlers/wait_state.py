@@ -1,20 +1,25 @@
 """What a task keeps between its runs: its checkpoint, and the results of its waits.
 
-A handler that waits runs again from its start when what it waits for has happened. Each wait has a
-key, and its result is in HASH checkpoint:<id> under `w:<key>`. There the same call finds it in the
-next run, and continues at once. Keys that the handler does not give follow from kind and order,
-such as `approval.1`, so a handler must wait for the same things in the same order in each run.
+A handler that waits runs again from its start when what it waits for has happened. The result of
+each wait is in HASH checkpoint:<id> under `w:<id of the wait>`. There the same call finds it in the
+next run, and continues at once.
+
+The id of a wait is its question and its occurrence. The question is the kind, the signal or tasks
+that it waits for, and the handler's key. The occurrence numbers equal questions from 1. A loop that
+continues from a checkpoint leaves out earlier occurrences, so a checkpoint stores their number.
 """
 
 from __future__ import annotations
 
+import json
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
 from coordq.json_fields import JSONFields, read_json
+from coordq.stored_data import check_shape
 from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.control_exceptions import Suspended
 
@@ -28,8 +33,11 @@ class SavedState(JSONFields):
 
     state: Any = None
     """The last checkpoint, as JSON."""
-    results: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    """Results of waits, by key: {"value": ...} or {"error": ..., "by": ..., "note": ...}."""
+    results: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)
+    """Results of waits, by id: {"value": ...} or {"error": ..., "by": ..., "note": ...}. None: the
+    wait failed, and is repeated because the task was requeued."""
+    occurrences: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    """By question: how often it was asked before the first checkpoint after it, and the last."""
 
 
 _EMPTY: Final = SavedState()
@@ -42,7 +50,9 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         for name, text in fields.items()
         if name.startswith(WAIT)
     }
-    return SavedState(read_json(fields.get(STATE, b"null")), came)
+    state, _, counts = fields.get(STATE, b"null").partition(b"\n")
+    occurrences = check_shape(read_json(counts or b"{}"), {str: [int]})
+    return SavedState(read_json(state), came, occurrences)
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:
@@ -56,29 +66,65 @@ def dump_checkpoint(task: str, state: Any) -> bytes:
 class Waits:
     """The waits of one run."""
 
-    __slots__ = ("_counts", "_saved", "state", "suspended_by")
+    __slots__ = (
+        "_asked",
+        "_checkpointed",
+        "_counts",
+        "_saved",
+        "state",
+        "state_was_read",
+        "suspended_by",
+    )
 
     def __init__(self, saved_state: SavedState | None = None) -> None:
         self._saved = saved_state or _EMPTY
         self._counts: Counter[str] = Counter()
+        self._asked: Counter[str] = Counter()
+        self._checkpointed = dict(self._saved.occurrences)
         self.state: Any = self._saved.state
+        self.state_was_read = False
+        """Whether the handler knows its checkpoint, and so may leave out what came before it."""
         self.suspended_by: Suspended | None = None
         """The wait that ended the run, although the handler may not have noticed."""
 
     def key(self, kind: str, given: str = "") -> str:
-        """The key of the next wait of this kind: the given one, or one by order."""
+        """The key of the next spawn or publish: the given one, or one by order."""
         if given:
             return given
         self._counts[kind] += 1
         return f"{kind}.{self._counts[kind]}"
 
-    def has_result(self, key: str) -> bool:
+    def next_occurrence(self, question: str) -> int:
+        """Count a wait, and return its number among those with the same question."""
+        if self._continues_from_checkpoint(question):
+            self._asked |= Counter({one: n[-1] for one, n in self._saved.occurrences.items()})
+        self._asked[question] += 1
+        return self._asked[question]
+
+    def _continues_from_checkpoint(self, question: str) -> bool:
+        """Whether the run has come to a question that an earlier run asked after a checkpoint."""
+        if not self.state_was_read or self._asked[question]:
+            return False
+        before = self._saved.occurrences.get(question, (0,))[0]
+        return f"{question}#{before + 1}" in self._saved.results
+
+    def with_occurrences(self, state: bytes) -> bytes:
+        """A checkpoint as it is stored: after waits, a second line has their numbers."""
+        for question, count in self._asked.items():
+            if f"{question}#1" in self._saved.results:
+                first, last = self._checkpointed.get(question, (count, count))
+                self._checkpointed[question] = (first, max(last, count))
+        if not self._checkpointed:
+            return state
+        return state + b"\n" + json.dumps(self._checkpointed).encode()
+
+    def has_result(self, wait_id: str) -> bool:
         """Whether a wait has a result."""
-        return key in self._saved.results
+        return self._saved.results.get(wait_id) is not None
 
     def get_result(self, wait: Suspended) -> Any:
         """The result of a wait. Raises WaitExpired, ApprovalRejected."""
-        result = self._saved.results[wait.key]
+        result = self._saved.results[wait.id] or {}
         error = result.get("error")
         if error is None:
             return result.get("value")

@@ -87,7 +87,7 @@ def test_the_checkpoint_and_results_of_waits_are_separate() -> None:
     assert SavedState(**json.loads(json.dumps(memory.to_json()))) == memory
 
 
-def test_waits_without_a_key_are_numbered_by_kind() -> None:
+def test_calls_without_a_key_are_numbered_by_kind() -> None:
     """The numbers are the same in every run, and do not depend on waits with a key."""
     waits = Waits()
 

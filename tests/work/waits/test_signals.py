@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import InvalidInput, InvalidName, PayloadTooLarge
+from coordq.errors import Conflict, InvalidInput, InvalidName, PayloadTooLarge
 from coordq.work.approvals_and_signals import SignalResult, send_signal
 from coordq.work.claim import Claim
+from coordq.work.flow.flow import Flow
+from tests.work.flow_client import FlowClient
 from tests.work.shard_client import ShardClient
 from tests.work.wait_helpers import send_signal_page, suspend, wait, wait_result
 from tests.work.wait_helpers import suspended_task as waiter
@@ -114,3 +116,62 @@ def test_an_outdated_waiter_is_skipped(shard: ShardClient) -> None:
     assert send_signal_page(shard, "go").woken == 0
     assert shard.state(held.id) == "suspended"
     assert shard.execute("EXISTS", shard.key("signal-waiters:go")) == 0
+
+
+def receive(shard: ShardClient, task_id: str, key: str) -> Any:
+    """Let a ready task wait for the signal; returns what it has at once, or None."""
+    assert suspend(shard, shard.claim_by_id(task_id), wait("signal", key, name="go")) == "ok"
+    return (wait_result(shard, task_id, key) or {}).get("value")
+
+
+def test_kept_signals_are_a_queue_for_each_task(shard: ShardClient) -> None:
+    """Equal values are two signals, a repeated call is one, and no task takes one from another."""
+    early, late = suspended_task(shard).id, shard.enqueue("waiter")
+    for nonce, value in (("a", 1), ("b", 2), ("b", 2), ("c", 2)):
+        send_signal_page(shard, "go", value, ttl=60, nonce=nonce)
+
+    assert wait_result(shard, early) == {"value": 1}
+    assert [receive(shard, early, key) for key in "xyz"] == [2, 2, None]
+    assert [receive(shard, late, key) for key in "wxyz"] == [1, 2, 2, None]
+
+
+def test_a_kept_signal_does_not_overtake_an_older_one(shard: ShardClient) -> None:
+    """The first sender is slow, or was killed, after its first page."""
+    for _ in range(100):
+        waiting_step(shard, "s:go")
+    last = suspended_task(shard).id
+
+    assert send_signal_page(shard, "go", 1, ttl=60, nonce="a").more
+    send_signal_page(shard, "go", 2, ttl=60, nonce="b")
+
+    assert (wait_result(shard, last), receive(shard, last, "x")) == ({"value": 1}, 2)
+
+
+def test_too_many_kept_signals_are_refused_until_one_expires(shard: ShardClient) -> None:
+    """None is dropped silently, and expired ones are passed over."""
+    for value in range(1000):
+        send_signal_page(shard, "go", value, ttl=600, nonce=str(value))
+    with pytest.raises(Conflict, match="1,000 of that name"):
+        send_signal_page(shard, "go", ttl=600)
+    first, second = shard.execute("ZRANGE", shard.key("signal:go"), 0, 1)
+
+    shard.execute("PEXPIREAT", shard.key(f"signal-value:go:{first.decode()}"), 1)
+    send_signal_page(shard, "go", ttl=600)
+    shard.execute("PEXPIREAT", shard.key(f"signal-value:go:{second.decode()}"), 1)
+
+    assert receive(shard, shard.enqueue("waiter"), "x") == 2
+
+
+def test_steps_after_each_other_need_a_signal_each(shard: ShardClient) -> None:
+    """A step beside them shares the first one."""
+    flow = Flow("f")
+    flow.chain(*(flow.signal("go", key=key) for key in "abc"))
+    flow.signal("go", key="beside")
+    steps = flow.plan().steps
+    send_signal_page(shard, "go", 1, ttl=60, nonce="a")
+    send_signal_page(shard, "go", 2, ttl=60, nonce="b")
+
+    FlowClient(shard).start(*steps)
+
+    results = {one.key: shard.task(one.id).result for one in steps}
+    assert results == {"a": 1, "b": 2, "c": None, "beside": 1}

@@ -17,7 +17,7 @@ _answer_options = option_group(
     click.argument("step", metavar="[STEP]", default=""),
     option("--by NAME", "Who decided. Default: your user name."),
     option("--note TEXT", "A comment for the handler.", default=""),
-    option("--key NAME", "Which approval, if the task waits for several.", default=""),
+    option("--key NAME", "Only this approval; NAME#2 is the second of that name.", default=""),
 )
 
 
