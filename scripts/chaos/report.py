@@ -34,8 +34,6 @@ class Report:
     figures: Mapping[str, float | int]
     violations: Sequence[Violation]
     excused: Sequence[Violation]
-    unexpected_exits: Mapping[str, int]
-    """How often processes ended by themselves, by name; they were started again."""
     folder: Path
     injected: Sequence[InjectedFault]
     timelines: Mapping[str, Sequence[str]]
@@ -49,7 +47,6 @@ class Report:
             "engine": self.engine,
             "faults": dict(self.faults),
             "figures": dict(self.figures),
-            "unexpected_exits": dict(self.unexpected_exits),
             "violations": [one.to_json() for one in self.violations],
             "excused": [one.to_json() for one in self.excused],
             "timelines": {subject: list(lines) for subject, lines in self.timelines.items()},
@@ -72,9 +69,6 @@ class Report:
         ]
         for subject, lines in self.timelines.items():
             output += ["", f"{subject}:", *(f"  {line}" for line in lines)]
-        if self.unexpected_exits:
-            exits = ", ".join(f"{name} ({times})" for name, times in self.unexpected_exits.items())
-            output.append(f"ended by themselves and were started again: {exits}")
         if self.violations:
             output.append(f"the journals, and report.json with all of it, are in {self.folder}")
         return output
@@ -93,7 +87,6 @@ def make_report(
     result: CheckResult,
     injected: Sequence[InjectedFault],
     *,
-    unexpected_exits: Mapping[str, int],
     dropped_replies: int,
     seconds: float,
     folder: Path,
@@ -108,7 +101,6 @@ def make_report(
         | {"replies lost on purpose": dropped_replies, "seconds": round(seconds, 1)},
         result.violations,
         result.excused,
-        unexpected_exits,
         folder,
         injected,
         _timelines(history, result),

@@ -66,6 +66,7 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
     say("everything has ended; reading the journals")
     history = read_history(folder)
     history.final_state, history.live_pids = final_state, live_pids
+    history.unexpected_exits = exits
     history.replicated = settings.durability == "replica"
     history.offset_ms = _clock_offset_ms()
     # together with the journals this is everything that the checks look at
@@ -76,7 +77,6 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
         history,
         check(history),
         runner.injected,
-        unexpected_exits=exits,
         dropped_replies=dropped_replies,
         seconds=clock.monotonic() - began,
         folder=folder,

@@ -202,19 +202,19 @@ def test_the_final_state_of_messages_is_read(client: Client) -> None:
 
 
 def test_runs_of_one_message_are_distinguished(tmp_path: Path) -> None:
-    """A released message has the same attempt again, perhaps even in the same process."""
+    """A released message has the same attempt again, even where its first run still goes on."""
     journal = Journal(tmp_path / "run-1.journal")
-    run = ("run-1", UNORDERED, "1k7unajoj0064rnikppl00", 1)
-    journal.write("delivery-began", *run, 5)
-    journal.write("delivery-ended", *run, "stopped", 6)
-    journal.write("delivery-began", *run, 7)
-    journal.write("delivery-ended", *run, "done", 9)
-    journal.write("delivery-began", *run[:3], 2, 8)
+    message = (UNORDERED, "1k7unajoj0064rnikppl00")
+    journal.write("delivery-began", "run-1", "a", *message, 1, 5)
+    journal.write("delivery-began", "run-1", "b", *message, 1, 7)
+    journal.write("delivery-began", "run-1", "c", *message, 2, 8)
+    journal.write("delivery-ended", "run-1", "b", *message, 1, "done", 9)
+    journal.write("delivery-ended", "run-1", "a", *message, 1, "stopped", 10)
 
     runs = read_history(tmp_path).bus.runs
 
     assert [(one.began_ms, one.outcome, one.ended_ms) for one in runs] == [
-        (5, "stopped", 6),
+        (5, "stopped", 10),
         (7, "done", 9),
         (8, "", 0),
     ]

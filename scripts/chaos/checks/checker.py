@@ -27,6 +27,7 @@
 | `group-counters` | a group ended each message once, and counted each delivery |
 | `session` | no turn is lost or said twice; participants get them in order, one at a time |
 | `traceback` | no worker and no supervisor had an unexpected error |
+| `exit` | no process ended by itself |
 
 `limits` explains what `limit` means while workers are stopped or cut off for longer than their
 leases: an old run that goes on holds no slot, and nobody can prevent it.
@@ -249,6 +250,11 @@ def _tracebacks(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violat
         yield Violation("traceback", log, error)
 
 
+def _exits(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
+    for name, times in history.unexpected_exits.items():
+        yield Violation("exit", name, f"it ended by itself {times} times: see {name}.log")
+
+
 def _leader(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
     yield from check_leaders(history)
 
@@ -266,6 +272,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     _counters,
     _repaired,
     _tracebacks,
+    _exits,
     check_flows,
     check_limits,
     check_messages,

@@ -95,7 +95,7 @@ class BusHistory:
     runs: list[ListenerRun] = field(default_factory=list)
     rejected: int = 0
     """How many messages a full channel rejected at first."""
-    _running: dict[tuple[str, str, str, str], ListenerRun] = field(default_factory=dict)
+    _running: dict[tuple[str, str], ListenerRun] = field(default_factory=dict)
 
     def read(self, line: Sequence[str]) -> None:
         """Adds a line of a journal."""
@@ -117,10 +117,10 @@ class BusHistory:
                     intern(producer), intern(stream), int(number), int(requested_ms), int(ms)
                 )
                 (self.messages if kind == "published" else self.turns)[message_id] = message
-            case ["delivery-began", process, group, message_id, attempt, ms]:
+            case ["delivery-began", process, number, group, message_id, attempt, ms]:
                 run = ListenerRun(intern(process), intern(group), message_id, int(attempt), int(ms))
                 self.runs.append(run)
-                self._running[process, group, message_id, attempt] = run
-            case ["delivery-ended", process, group, message_id, attempt, outcome, ms]:
-                run = self._running[process, group, message_id, attempt]
+                self._running[process, number] = run
+            case ["delivery-ended", process, number, _, _, _, outcome, ms]:
+                run = self._running.pop((process, number))
                 run.outcome, run.ended_ms = intern(outcome), int(ms)

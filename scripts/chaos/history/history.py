@@ -102,6 +102,8 @@ class History:
     """By shard, the periods (Redis's clock, ms) whose writes failovers lost."""
     tracebacks: list[tuple[str, str]] = field(default_factory=list)
     """Unexpected errors: the name of the log, and the last line of the traceback."""
+    unexpected_exits: Mapping[str, int] = field(default_factory=dict)
+    """How often processes ended by themselves, by name; they were started again."""
     gaps: list[str] = field(default_factory=list)
     """Places where the stream had dropped events that nobody had read: nothing can be concluded
     then."""

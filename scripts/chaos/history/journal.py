@@ -20,8 +20,8 @@ A handler
     parent-results <id> <fence> <results, JSON>
     resource-answer <id> <fence> <answer>
 A listener
-    delivery-began <process> <group> <id> <attempt> <ms>
-    delivery-ended <process> <group> <id> <attempt> <outcome> <ms>
+    delivery-began <process> <run> <group> <id> <attempt> <ms>
+    delivery-ended <process> <run> <group> <id> <attempt> <outcome> <ms>
 An event tailer
     event <at> <kind> <subject> <version> <fence> <queue> <name> <detail>
     gap <last entry read> <oldest entry>

@@ -154,4 +154,6 @@ def _end(recorder: Recorder, ctx: Context, group: str, body: dict[str, Any]) -> 
 
 
 def _run(recorder: Recorder, ctx: Context, group: str) -> tuple[object, ...]:
-    return recorder.journal.path.stem, group, ctx.message.id, ctx.message.attempt
+    # The attempt does not identify a run: a thread that was told to stop may still go on when its
+    # process receives the same delivery again.
+    return recorder.journal.path.stem, id(ctx), group, ctx.message.id, ctx.message.attempt

@@ -99,7 +99,8 @@ class SelfMailbox:
         retry_until_accepted(subscription.close)
 
     def _handle(self, delivery: Delivery) -> None:
-        run = (self._journal.path.stem, self.name, delivery.message.id, delivery.message.attempt)
+        message = delivery.message
+        run = (self._journal.path.stem, 0, self.name, message.id, message.attempt)
         self._journal.write("delivery-began", *run, monotonic_ms())
         time.sleep(PAUSE_S)
         self._journal.write("delivery-ended", *run, "done", monotonic_ms())
