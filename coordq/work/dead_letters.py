@@ -29,7 +29,7 @@ def requeue_tasks(
 def requeue_with_flows(
     ids: Sequence[str], *, states: frozenset[TaskState]
 ) -> Call[list[tuple[str, str]]]:
-    """Like `requeue_tasks`; each answer has the flow that has counted the task's end, or ""."""
+    """Like `requeue_tasks`; each answer has the flow that does not go on at once, or ""."""
     letters = "".join(sorted(state.letter for state in states))
 
     def read(reply: Any) -> list[tuple[str, str]]:

@@ -69,7 +69,7 @@ def _explain_dead_letter(task: Task) -> str:
     reason = error.get("reason", "error")
     cause = f"{error.get('type', 'error')}: {_message(task)}"
     flow = task.spec.flow
-    with_flow = f", or with the steps after it: `coordq flow retry {flow}`" if flow else ""
+    with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
     if "versions_tried" in error:
         cause = (
             f"{cause.rstrip('.')}. No live worker could read its arguments (versions of the code "

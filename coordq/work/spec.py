@@ -13,6 +13,7 @@
     k its fallback task   a the task whose fallback it is
     D delay after its parents, ms
     w what it waits for, having no handler: a (approval), s:<signal>, t (time)
+    E it is a callback, see lua/lib/propagate_completion.lua
     O its number among steps that wait for one signal after each other; only scripts read it
     B ids of the tasks that it depends on, without a flow; at most DEPENDS_ON_MAX
 """

@@ -43,12 +43,17 @@ local ENDED = 'sfc'
 local flow, mailbox, staged = ARGV[1], ARGV[4], ARGV[5]
 local flow_key = KEYS[1] .. 'flow:' .. flow
 local known, is_new = {}, {} -- records of tasks that exist, by id; ids of steps that do not
+-- A requeued task adds them during the first pass of a retry, which will count them and fire their edges.
+local is_retrying = false
 
 local function find_refusal()
   if flow ~= '' then
-    local facts = redis.call('HMGET', flow_key, 'state', 'cancel')
+    local facts = redis.call('HMGET', flow_key, 'state', 'cancel', 'outcome')
     if not facts[1] then return { 'missing' } end
-    if facts[1] ~= 'running' or facts[2] then return { 'ended', facts[2] and 'cancelled' or facts[1] } end
+    is_retrying = facts[1] == 'retrying' and ARGV[2] ~= ''
+    if facts[2] then return { 'ended', 'cancelled' } end
+    if facts[1] ~= 'running' and not is_retrying then return { 'ended', facts[1] } end
+    if facts[3] and ARGV[2] == '' then return { 'ended', facts[3] } end
   end
   if ARGV[2] == '' then return ARGV[3] == '' and read_only_error() or nil end
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[2]) then return { 'stale' } end
@@ -224,8 +229,11 @@ local function write_new_steps(steps, edges)
     has_children[edge.parent] = true
     roots[edge.child] = false
   end
+  local adder = flow ~= '' and ARGV[2] ~= '' and load_record(string.sub(ARGV[2], 1, 22))
   for i, step in ipairs(steps) do
+    if adder and option(adder, 'E') then step.spec = step.spec .. ' E=x' end
     if has_children[step.id] then add_flag(step, 'm') end
+    if is_retrying then add_flag(step, 'z') end
     step.mailbox = mailbox ~= '' and mailbox or nil
     ids[i] = step.id
     if flow == '' then redis.call('ZADD', KEYS[1] .. 'waiting', now, step.id) end
@@ -234,12 +242,13 @@ local function write_new_steps(steps, edges)
   if flow ~= '' and #ids > 0 then
     redis.call('RPUSH', flow_key .. ':ids', unpack(ids))
     redis.call('HINCRBY', flow_key, 'total', #ids)
-    redis.call('HINCRBY', flow_key, 'left', #ids)
+    redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or #ids)
+    add_callbacks(flow_key, callbacks_among(steps))
   end
   local roots_added = {}
   for _, step in ipairs(steps) do
-    -- an alternative waits for a failure
-    if roots[step.id] == nil and not string.find(step.spec, ' a=', 1, true) then
+    -- an alternative waits for a failure, a callback for the end of the flow
+    if roots[step.id] == nil and not string.find(step.spec, ' a=', 1, true) and callbacks_among({ step }) == '' then
       roots_added[#roots_added + 1] = step.id
     end
   end
@@ -280,7 +289,8 @@ local function merge_staged(joins)
   move_list(key .. ':graph', flow_key .. ':graph')
   move_list(KEYS[1] .. 'children:' .. staged, roots)
   redis.call('HINCRBY', flow_key, 'total', amount)
-  redis.call('HINCRBY', flow_key, 'left', amount)
+  redis.call('HINCRBY', flow_key, 'left', is_retrying and 0 or amount)
+  add_callbacks(flow_key, redis.call('HGET', key, 'callbacks') or '')
   redis.call('HSET', flow_key, 'g:' .. staged, amount)
   redis.call('UNLINK', key, key .. ':ids', key .. ':graph', KEYS[1] .. 'children:' .. staged)
   redis.call('ZREM', KEYS[1] .. 'flows:ended', staged)
@@ -327,8 +337,9 @@ local function add_all()
       name = redis.call('HGET', flow_key, 'name') or '-' },
       tostring(added))
   end
-  get_flows().add_tasks(flow, roots_added, write_edges(edges))
-  if #roots > 0 then get_flows().propagate(roots) end
+  local at_once = write_edges(edges)
+  if not is_retrying then get_flows().add_tasks(flow, roots_added, at_once) end
+  if #roots > 0 and not is_retrying then get_flows().propagate(roots) end
   flush_changes()
   return { 'ok' }
 end

@@ -13,8 +13,8 @@ Returns  {"more", offset}  the call should be repeated with that offset
          {"ended", state}  it had ended already: nothing was changed
          {"missing"}
 
-From the first call on nothing is added to the flow, and it will end as cancelled. Tasks are looked at in the flow's
-order, so those that one page releases are cancelled by a later one.
+From the first call on nothing is added to the flow, and it will end as cancelled, unless its callbacks have started.
+Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -32,7 +32,7 @@ redis.call('PERSIST', KEYS[1] .. 'lease')
 local facts = redis.call('HMGET', key, 'state', 'cancel', 'name')
 local state = facts[1]
 if not state then return { 'missing' } end
-if state ~= 'running' and state ~= 'building' and not (state == 'cancelled' and offset > 0) then
+if state ~= 'running' and state ~= 'building' and not (facts[2] and offset > 0) then
   return { 'ended', state }
 end
 if not facts[2] then

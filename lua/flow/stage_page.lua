@@ -48,6 +48,7 @@ if not write_steps(steps) then return 'taken' end
 local ids = {}
 for i, step in ipairs(steps) do ids[i] = step.id end
 if #ids > 0 then redis.call('RPUSH', key .. ':ids', unpack(ids)) end
+add_callbacks(key, callbacks_among(steps))
 local all_pending
 all_pending, at = read_pending_parents(at)
 for _, pending in ipairs(all_pending) do write_pending_parents(pending) end

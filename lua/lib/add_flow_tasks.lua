@@ -65,6 +65,20 @@ local function write_steps(steps)
   return true
 end
 
+-- ids: in a row, or "".
+local function add_callbacks(flow_key, ids)
+  if ids == '' then return end
+  redis.call('HSET', flow_key, 'callbacks', (redis.call('HGET', flow_key, 'callbacks') or '') .. ids)
+end
+
+local function callbacks_among(steps)
+  local ids = {}
+  for _, step in ipairs(steps) do
+    if string.find(step.spec, ' E=[sf]') then ids[#ids + 1] = step.id end
+  end
+  return table.concat(ids)
+end
+
 -- Reads pending parents from ARGV[at]; returns them and the position after them.
 local function read_pending_parents(at)
   local all_pending, amount = {}, tonumber(ARGV[at])

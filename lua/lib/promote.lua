@@ -10,6 +10,7 @@ Members of ZSET due, scored in milliseconds:
   l<slot>   tasks that wait for a limit may run
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
+  r<flow>   a flow goes on after the requeue of a step, see lib/retry_flow
 
 Every claim handles up to 100 of them, and the supervisor does the same when nobody claims. Returns when the
 next one is due, or nil, and how many were handled.
@@ -82,7 +83,7 @@ local function run_due()
   redis.call('ZREM', KEYS[1] .. 'due', unpack(members))
   local keys = {}
   for i, member in ipairs(members) do keys[i] = KEYS[1] .. 't:' .. string.sub(member, -22) end
-  local seen, resumed = {}, nil
+  local seen, resumed, retried = {}, nil, {}
   for i, text in ipairs(redis.call('MGET', unpack(keys))) do
     local id = string.sub(members[i], -22)
     local kind = string.match(members[i], '^%l') or '' -- ids begin with a digit
@@ -94,6 +95,8 @@ local function run_due()
       get_limits().handle_due(string.sub(members[i], 2))
     elseif kind == 'c' then
       cancel_unneeded(id, function(other_id) seen[other_id] = true end)
+    elseif kind == 'r' then
+      retried[#retried + 1] = id
     elseif kind == 'e' then
       resumed = resumed or {}
       resumed[#resumed + 1] = get_flows().resume(id, task)
@@ -108,6 +111,7 @@ local function run_due()
     end
   end
   if resumed then get_flows().propagate(resumed) else propagate_completions() end
+  for _, flow in ipairs(retried) do get_flows().continue_retry(flow) end
   return #members
 end
 

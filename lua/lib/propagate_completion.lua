@@ -15,15 +15,21 @@ alternative, a the task whose alternative it is, D delay after its parents, w wh
 A failure has to be handled: by an alternative, by a child that runs after failures, or by a child that continues
 anyway. A child that fails because of it passes it on to its own children. A failure that nothing handles makes the
 flow fail: field unhandled of flow:<id>.
+
+Callbacks have no edges. Option E says at which outcome one runs, s or f, and is x for a task that a callback has
+spawned; the field callbacks has their ids in a row. When only they are left, the field outcome is set, which nothing
+but a retry changes, and they are released or skipped. A callback with flag v still runs for the end before a retry.
 ]]
 --- @include lib/ready_lists
 --- @include lib/make_ready
 
 local function make_flows()
 --- @include lib/resolve_edges
+--- @include lib/retry_flow
   local EDGES_MAX = 500
   local budget = EDGES_MAX
-  local flow_counts, durations = {}, {}
+  local retry_budget = 200 -- tasks that partial retries may look at in this call
+  local flows, flow_counts, durations, retries_begun = {}, {}, {}, {}
 
   local function count_for_flow(flow, field, by)
     if flow == '' then return end
@@ -143,7 +149,7 @@ local function make_flows()
     local outcome = task.outcome or ended == 's' and outcome_of(task) or nil
     return {
       id = task.id, task = task, ended = ended, flow = option(task, 'f') or '', edges_done = 0,
-      failed = ended == 'f' or ended == 'u', outcome = ended == 's' and outcome or nil,
+      failed = (ended == 'f' or ended == 'u') and not option(task, 'E'), outcome = ended == 's' and outcome or nil,
       ran_ms = task.ran_ms,
     }
   end
@@ -173,12 +179,8 @@ local function make_flows()
     return flow .. '\n' .. cjson.encode({ id = flow, name = facts[4] or '', state = state })
   end
 
-  -- facts: state, cancel, unhandled, name, mailbox, ttl_s.
-  local function end_flow(flow)
+  local function write_end(flow, facts, state)
     local key = KEYS[1] .. 'flow:' .. flow
-    local facts = redis.call('HMGET', key, 'state', 'cancel', 'unhandled', 'name', 'mailbox', 'ttl_s')
-    if facts[1] ~= 'running' then return end
-    local state = facts[2] and 'cancelled' or (tonumber(facts[3] or 0) or 0) > 0 and 'failed' or 'succeeded'
     redis.call('HSET', key, 'state', state, 'ended', now)
     redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
     redis.call('ZADD', KEYS[1] .. 'flows:ended', now + 1000 * (tonumber(facts[6] or 0) or 0), flow)
@@ -189,6 +191,50 @@ local function make_flows()
     add_event(flow, 'flow-ended', { version = 1, fence = '0', queue = '-', name = facts[4] or '-' }, state)
   end
 
+  -- Returns the callbacks that wait, if nothing else is left of the flow; otherwise nil.
+  local function only_callbacks(ids, left)
+    if left > #ids / 22 then return nil end
+    local waiting = {}
+    for at = 1, #ids, 22 do
+      local task = load_record(string.sub(ids, at, at + 21))
+      if task and task.state == 'w' then waiting[#waiting + 1] = task end
+    end
+    return #waiting == left and waiting or nil
+  end
+
+  local function start_callbacks(callbacks, state)
+    for _, task in ipairs(callbacks) do
+      if option(task, 'E') == string.sub(state, 1, 1) then
+        resolver.release(task)
+      else
+        resolver.skip_task(task, 'its flow ended as ' .. state)
+      end
+    end
+    resolver.write_released()
+  end
+
+  -- When the steps of a flow have ended, starts its callbacks; when these have ended, ends the flow. A flow that would
+  -- fail although a step was requeued goes on instead.
+  local function end_if_done(flow, left)
+    local key = KEYS[1] .. 'flow:' .. flow
+    local facts = redis.call('HMGET', key, 'state', 'cancel', 'unhandled', 'name', 'mailbox', 'ttl_s', 'callbacks',
+      'outcome', 'requeued', 'firing')
+    local ids, outcome, requeued, firing = unpack(facts, 7, 10)
+    local callbacks = facts[1] == 'running' and not firing and only_callbacks(ids or '', left)
+    if not callbacks then return end
+    local state = outcome or facts[2] and 'cancelled' or (tonumber(facts[3] or 0) or 0) > 0 and 'failed' or 'succeeded'
+    if requeued and state == 'failed' and not facts[2] then
+      if outcome then write_end(flow, facts, state) end
+      flows.retry(flow).begin_partial()
+      retries_begun[#retries_begun + 1] = flow
+    elseif left == 0 then
+      write_end(flow, facts, state)
+    else
+      redis.call('HSET', key, 'outcome', state)
+      start_callbacks(callbacks, state)
+    end
+  end
+
   local function write_flow_counts()
     for flow, fields in pairs(flow_counts) do
       local key, left = KEYS[1] .. 'flow:' .. flow, nil
@@ -196,12 +242,11 @@ local function make_flows()
         local value = redis.pcall('HINCRBY', key, field, by)
         if field == 'left' then left = value end
       end
-      if left == 0 then
-        end_flow(flow)
-      elseif type(left) == 'number' and left < 0 and redis.call('HEXISTS', key, 'state') == 0 then
+      if type(left) == 'number' and left < 0 and redis.call('HEXISTS', key, 'state') == 0 then
         redis.call('UNLINK', key) -- the flow was deleted
       else
         redis.call('ZADD', KEYS[1] .. 'flows:open', 'XX', now, flow)
+        if type(left) == 'number' then end_if_done(flow, left) end
       end
     end
     for name, duration in pairs(durations) do
@@ -211,8 +256,6 @@ local function make_flows()
     flow_counts, durations = {}, {}
   end
 
-  local flows = { end_flow = end_flow }
-
   -- parents: whose edges are to be fired besides those of ended tasks.
   function flows.propagate(parents)
     local batch = parents or {}
@@ -221,14 +264,44 @@ local function make_flows()
       ended_tasks = {}
       for _, task in ipairs(ended) do
         local parent = parent_from(task)
-        count_ended(parent)
-        batch[#batch + 1] = parent
+        if string.find(task.flags, 'v', 1, true) and option(task, 'E') then
+          flows.retry(parent.flow).reset_callback(load_record(task.id), '')
+          count_for_flow(parent.flow, 'left', 0)
+        else
+          count_ended(parent)
+          batch[#batch + 1] = parent
+        end
       end
-      if #batch == 0 then break end
-      fire_edges(batch)
-      batch = {}
+      if #batch > 0 then
+        fire_edges(batch)
+        batch = {}
+      else
+        write_flow_counts()
+        if #ended_tasks == 0 then break end -- otherwise it has skipped callbacks
+      end
     end
-    write_flow_counts()
+    local begun = retries_begun
+    retries_begun = {}
+    for _, flow in ipairs(begun) do flows.continue_retry(flow) end
+  end
+
+  -- Ends a flow, or starts its callbacks, if its steps have ended.
+  function flows.end_flow(flow)
+    count_for_flow(flow, 'left', 0)
+    flows.propagate()
+  end
+
+  function flows.retry(flow)
+    return make_retry(flow, flows)
+  end
+
+  -- Goes on with the partial retry of a flow, if there is one, as far as this call may.
+  function flows.continue_retry(flow)
+    while redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. flow, 'partial') == 1 do
+      if retry_budget <= 0 then return redis.call('ZADD', KEYS[1] .. 'due', now, 'r' .. flow) end
+      local _, looked_at = flows.retry(flow).next_page(retry_budget)
+      retry_budget = retry_budget - looked_at - 1
+    end
   end
 
   -- The due member e<id> was reached: a parent, or a flow that was started, has more edges. task: nil for a flow.
@@ -246,7 +319,7 @@ local function make_flows()
   -- The first tasks of a flow are children of the flow itself.
   function flows.start(flow)
     flows.propagate({ { id = flow, ended = 's', flow = flow, edges_done = 0 } })
-    if tonumber(redis.call('HGET', KEYS[1] .. 'flow:' .. flow, 'left') or '') == 0 then end_flow(flow) end
+    flows.end_flow(flow)
   end
 
   -- New tasks: those in `free` wait for nothing; `ended`: edges from tasks that have ended, {task, text}.

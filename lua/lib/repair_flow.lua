@@ -16,7 +16,7 @@ local function repair_unfinished_count(flow, open, lost)
       redis.pcall('HINCRBY', KEYS[1] .. 'flow:' .. flow, 'failed', failed)
       redis.pcall('HINCRBY', KEYS[1] .. 'flow:' .. flow, 'unhandled', failed)
     end
-    if open == 0 then get_flows().end_flow(flow) end
+    get_flows().end_flow(flow)
   end)
 end
 
@@ -48,6 +48,11 @@ local function repair_flow(flow)
   else
     local delete_at_ms = now + 1000 * (tonumber(facts[3] or 0) or 0)
     repair_flow_index(flow, about, 'flows:ended', delete_at_ms, 'a finished flow had no expiry')
+  end
+  if redis.call('HEXISTS', key, 'partial') == 1 and not zset_has('due', 'r' .. flow) then
+    report_problem(flow, about, 'it would not have gone on after a requeue', 'resumed', function()
+      redis.call('ZADD', KEYS[1] .. 'due', now, 'r' .. flow)
+    end)
   end
   -- a retry is under way, or the flow is so large that it is counted in pages
   if flow_token(flow) == '' then return end

@@ -108,6 +108,7 @@ local function repair_orphan(subject)
   local id, edges, parents = string.match(subject, '^(%w+) (%d+) ?(.*)$')
   local task = id and load_record(id)
   if not task or task.state ~= 'w' then return end
+  if (option(task, 'E') or 'x') ~= 'x' then return end -- a callback waits for its flow
   local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. (option(task, 'f') or ''), 'state', 'firing')
   -- a retry propagates the ends of succeeded tasks again, page by page
   if facts[1] == 'retrying' or facts[2] then return end

@@ -7,12 +7,15 @@ ARGV[1]  from      states that may be requeued, of d, s, f and c
 ARGV[2...]         ids, at most 500
 
 Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not written by coordq), or
-                        the letter of the state that does not allow it; "ok <flow>" for a step whose end
-                        its flow has counted already
+                        the letter of the state that does not allow it; "ok <flow>" for a step whose flow
+                        does not go on by it at once
 
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its version grows, and its
 old fences are refused. It continues at its last checkpoint, and repeats waits that failed. Tasks that waited for it
 were told of its first end, and are not told of the next. A step without a handler cannot be requeued.
+
+A flow that has failed goes on with a requeued step, by a partial retry (lib/retry_flow). A flow that still runs does
+so in place of failing: its field requeued has the step's queue. A callback runs by itself.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -53,7 +56,17 @@ local function requeue(task)
   add_event(task.id, 'requeued', task)
 end
 
-local results = {}
+-- Returns whether the flow of a requeued step goes on at once.
+local function continue_flow(flow, task)
+  local key = KEYS[1] .. 'flow:' .. flow
+  local state = redis.pcall('HGET', key, 'state')
+  if state ~= 'failed' and state ~= 'running' and state ~= 'retrying' then return false end
+  redis.call('HSET', key, 'requeued', task.queue)
+  if state == 'failed' then get_flows().retry(flow).begin_partial() end
+  return state == 'failed'
+end
+
+local results, continued = {}, {}
 for i = 2, #ARGV do
   local task = load_record(ARGV[i])
   if not task then
@@ -64,9 +77,11 @@ for i = 2, #ARGV do
   else
     requeue(task)
     local flow = string.find(task.flags, 'z', 1, true) and option(task, 'f')
-    results[i - 1] = flow and 'ok ' .. flow or 'ok'
+    if option(task, 'E') then flow = nil end
+    if flow and not continued[flow] then continued[flow] = continue_flow(flow, task) end
+    results[i - 1] = flow and not continued[flow] and 'ok ' .. flow or 'ok'
   end
 end
-write_counters()
-write_events()
+for flow in pairs(continued) do get_flows().continue_retry(flow) end
+flush_changes()
 return results

@@ -119,10 +119,10 @@ def test_stalled_workers_are_not_called_draining(shell: Shell, client: Client) -
 @pytest.mark.parametrize(
     "command", ["dead-letter requeue --all", "dead-letter requeue {} --json", "retry {}"]
 )
-def test_a_requeued_step_names_the_command_that_continues_its_flow(
+def test_a_requeued_step_continues_its_flow(
     shell: Shell, client: Client, command: str, others: int
 ) -> None:
-    """That command works and does not repeat the step, also if the flow had not ended yet."""
+    """If the flow had not ended yet, the command says when."""
     flow = Flow("f")
     flow.task("second", {"text": flow.task("first", max_attempts=1)})
     for _ in range(others):
@@ -133,11 +133,26 @@ def test_a_requeued_step_names_the_command_that_continues_its_flow(
     advice = f"coordq flow retry {handle.id}"
     assert advice in client.tasks.why(first.id)
 
-    assert advice in shell(*command.format(first.id).split()).stderr
+    warning = shell(*command.format(first.id).split()).stderr
 
+    assert ("when the rest of flow" in warning) == bool(others)
     for task in client.tasks.list(state="ready"):
         end(client, task.id, "succeeded", "text")
-    with pytest.raises(FlowFailed, match=advice):
-        handle.result(60)
-    assert shell(*advice.split()[1:]).exit_code == 0
     assert [task.name for task in client.tasks.list(state="ready")] == ["second"]
+
+
+def test_why_and_retry_take_the_id_of_a_flow(shell: Shell, client: Client) -> None:
+    """Ids of flows look like those of tasks. A cancelled step is named as the cause."""
+    flow = Flow("f")
+    flow.chain("first", "second")
+    handle = client.flows.run(flow)
+    assert "waits for its step first" in shell("why", handle.id).stdout
+
+    client.tasks.cancel(handle.get().step("first").id, reason="too dear")
+
+    cause = "first: cancelled: too dear"
+    assert cause in shell("why", handle.id).stdout
+    assert cause in shell("flow", "show", handle.id).stdout
+    with pytest.raises(FlowFailed, match=cause):
+        handle.result(60)
+    assert "running" in shell("retry", handle.id).stdout

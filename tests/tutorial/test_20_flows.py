@@ -286,6 +286,23 @@ def test_a_single_task_may_wait_for_others(client: Client) -> None:
     assert first.get().state == "succeeded"
 
 
+def test_callbacks_tell_how_a_flow_ended(client: Client) -> None:
+    """One of them runs at each end, also after a retry. `cause` says why a flow failed."""
+    flow = Flow("release")
+    flow.approval("ship")
+    flow.on_success("say", key="cheer")
+    flow.on_failure("say", key="page")
+    handle = client.flows.run(flow)
+
+    client.tasks.reject(handle.id, "ship", by="ann")
+
+    with pytest.raises(FlowFailed):
+        handle.result(timeout=60)
+    ended = handle.get()
+    assert (ended.step("page").state, ended.step("cheer").state) == ("succeeded", "skipped")
+    assert ended.cause == "ship: ApprovalRejected: ann rejected it"
+
+
 def test_a_flow_can_be_drawn(client: Client) -> None:
     """`graph` draws a flow as text, Mermaid or SVG, even before it runs."""
     flow = Flow("picture")

@@ -71,6 +71,11 @@ async def listen(ctx: Context) -> str:
 
 
 @agent.task
+async def instalments(ctx: Context, order: int) -> list[int]:
+    return [await ctx.wait_signal(f"paid:{order}") for _ in range(2)]
+
+
+@agent.task
 async def nap(ctx: Context) -> int:
     await ctx.sleep(0.2)
     return ctx.attempt
@@ -125,6 +130,14 @@ def test_a_signal_resumes_all_tasks_that_wait_for_it(client: Client) -> None:
 
     assert client.tasks.signal("weather", "rain") == 2
     assert [handle.result(timeout=60) for handle in handles] == ["rain, and nothing since"] * 2
+
+
+def test_signals_with_a_ttl_are_a_queue(client: Client) -> None:
+    """They are kept for that many seconds. Each task gets each of them once, oldest first."""
+    client.tasks.signal("paid:7", 40, ttl=600)
+    client.tasks.signal("paid:7", 60, ttl=600)
+
+    assert client.tasks.run("instalments", {"order": 7}, wait_timeout=60) == [40, 60]
 
 
 def test_sleep_suspends_the_task(client: Client) -> None:

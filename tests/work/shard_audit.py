@@ -125,6 +125,8 @@ def _due(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
             assert waits or paused is not None, f"{member} has a waiting or paused limit"
         elif not is_id(member) and member[0] == "e":
             assert redis("HEXISTS", f"{root}edge-progress", member[1:]), f"{member} has more edges"
+        elif not is_id(member) and member[0] == "r":
+            assert redis("HEXISTS", f"{root}flow:{member[1:]}", "partial"), f"{member} is retried"
         elif not is_id(member):
             assert member[1:] in tasks, f"the task of {member} exists"
             assert tasks[member[1:]].state not in TERMINAL, f"the task of {member} has not ended"

@@ -175,7 +175,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await self._run(tasks.get_task(task_id))
 
     async def why(self, task_id: str) -> str:
-        """Explains in a sentence why a task is not running. Raises TaskNotFound."""
+        """Explains in a sentence why a task, or a flow, is not running. Raises TaskNotFound."""
         return await self._run(explain.explain_task(self._namespace, self._shards, task_id))
 
     async def list(
@@ -232,7 +232,7 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def retry(self, task_id: str) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
 
-        A step of a flow runs by itself; a logged warning says that `flows.retry` does the rest.
+        A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
         """
         return await self._run(dead_letters.retry_task(task_id))
 

@@ -45,6 +45,13 @@ def retry_task(task_id: str) -> Operation[Task]:
     queries.check_task_id(task_id)
     (answer,) = yield from requeue_and_warn([task_id], dead_letters.RETRYABLE)
     if answer in {"missing", "foreign"}:
+        with suppress(FlowNotFound):
+            flow = yield from flow_lookup.get(task_id, steps=False)
+            raise TaskNotFound(
+                f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
+                id=task_id,
+                flow=flow.name,
+            )
         raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
     if answer != "ok":
         raise Conflict(
@@ -56,7 +63,7 @@ def retry_task(task_id: str) -> Operation[Task]:
 
 
 def requeue_and_warn(ids: Sequence[str], states: frozenset[TaskState]) -> Operation[list[str]]:
-    """Requeues like `requeue_tasks`, and logs a warning for each flow that does not go on by it."""
+    """Requeues like `requeue_tasks`, and logs a warning for each flow that does not go on now."""
     answers: list[tuple[str, str]] = yield dead_letters.requeue_with_flows(ids, states=states)
     for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
         with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same
@@ -71,7 +78,7 @@ def _advice(flow: FlowView) -> str:
         return f"The flow {flow.id} has succeeded without it, and does not use its result."
     if flow.ended:
         return f"The flow stays {flow.state} until you run {command}."
-    return f"The steps after it do not follow: if the flow ends as failed, run {command}."
+    return f"Steps that its failure stopped follow when the rest of flow {flow.id} has ended."
 
 
 def purge(ids: Sequence[str]) -> Operation[int]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from coordq import clock
 from coordq.client.operations.flow_lookup import get
 from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.client.operations.queues import read_stats
 from coordq.engine import keys
-from coordq.errors import FlowNotFound
+from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.fleet.read_only import parse_read_only
 from coordq.ids import shard_of
 from coordq.work import queries
@@ -19,7 +21,12 @@ from coordq.work.task import Task, TaskState, read_task
 
 def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
     """Explains in a sentence why a task is not running. Raises TaskNotFound, UnrecognizedData."""
-    details: queries.TaskDetails = yield queries.get_task(task_id)
+    try:
+        details: queries.TaskDetails = yield queries.get_task(task_id)
+    except TaskNotFound:
+        with suppress(FlowNotFound):
+            return (yield from _explain_flow(namespace, shards, task_id))
+        raise
     if details.task.state is TaskState.WAITING:
         return (yield from _waiting(namespace, details.task))
     if details.task.state is TaskState.SUSPENDED:
@@ -31,6 +38,25 @@ def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
         shard, ("GET", keys.read_only(keys.root(namespace, shard)))
     )
     return explain(details, seen.workers, stopped=parse_read_only(stopped))
+
+
+def _explain_flow(namespace: str, shards: int, flow_id: str) -> Operation[str]:
+    """Names the cause of a flow's end, or explains the step that has been unchanged longest."""
+    view = yield from get(flow_id, steps=True)
+    if view.state == TaskState.SUCCEEDED:
+        return f"Flow {view.name!r} has succeeded."
+    if view.ended:
+        cause = (view.cause or "no reason was recorded").removesuffix(".")
+        return (
+            f"Flow {view.name!r} ended as {view.state}: {cause}. "
+            f"Continue it with `coordq flow retry {view.id}`."
+        )
+    active = [one for one in view.steps if not one.ended and one.state not in ("waiting", "gone")]
+    if not active:
+        return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
+    oldest = min(active, key=lambda one: one.since_ms)
+    reason = yield from explain_task(namespace, shards, oldest.id)
+    return f"Flow {view.name!r} waits for its step {oldest.key}: {reason}"
 
 
 def _waiting(namespace: str, task: Task) -> Operation[str]:
@@ -47,6 +73,8 @@ def _waiting(namespace: str, task: Task) -> Operation[str]:
         return explain_waiting(task, (), left=left, of=of)
     if view.state == "building":
         return f"Its flow {view.id} has not been launched yet."
+    if task.id in view.by_id and view.by_id[task.id].is_callback and not view.outcome:
+        return f"It is a callback, and waits until all other tasks of flow {view.id} have ended."
     before = [(step.key, step.state) for step in view.parents_of(task.id) if not step.ended]
     return explain_waiting(task, before, left=left, of=of)
 

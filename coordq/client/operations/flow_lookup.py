@@ -8,6 +8,7 @@ from coordq.client.operations.operation import Operation
 from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.ids import is_id
 from coordq.work.flow.status import queries
+from coordq.work.flow.status.cause import describe_cause
 from coordq.work.flow.status.view import EdgeView, FlowView, StepView
 from coordq.work.queries import notify_on_completion
 from coordq.work.task import TaskState
@@ -41,6 +42,7 @@ def _whole(view: FlowView) -> Operation[FlowView]:
         edges += page.edges
         at, pages = at + 1, page.pages
     whole = replace(view, steps=tuple(found), edges=tuple(edges))
+    whole = replace(whole, cause=describe_cause(whole))
     step = whole.returned_step()
     if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
         return whole

@@ -18,9 +18,10 @@ from coordq.ids import shard_of
 from coordq.number_validation import whole
 from coordq.work import queries as task_queries
 from coordq.work.flow import store
-from coordq.work.flow.plan import Edge, FlowPlan
+from coordq.work.flow.plan import CALLBACKS_MAX, Edge, FlowPlan
 from coordq.work.flow.status import queries
-from coordq.work.flow.status.view import FlowView, StepView
+from coordq.work.flow.status.cause import causing_steps
+from coordq.work.flow.status.view import FlowView
 from coordq.work.task import Task, TaskState
 
 if TYPE_CHECKING:
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 FORMATS: Final = ("text", "mermaid", "svg")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
-NAMED_MAX: Final = 5
-"""Failed tasks that an error names at most."""
 _TURN: Final = count()
 FLOWS: Final[CompletionKind[str]] = CompletionKind(
     "flow", queries.notify_on_completion, queries.read_completion, at_once=1
@@ -126,11 +125,7 @@ def results(flow_id: str) -> Operation[tuple[Any] | None]:
 
 def flow_failed(view: FlowView) -> FlowFailed:
     """Makes the error for a flow without results. It names the failed tasks and their errors."""
-    failures = view.failures()
-    reasons = [f"{step.key}: {_why(step)}" for step in failures[:NAMED_MAX]]
-    if len(failures) > NAMED_MAX:
-        reasons.append(f"and {len(failures) - NAMED_MAX} more")
-    because = f": {'; '.join(reasons)}" if reasons else ""
+    because = f": {view.cause}" if view.cause else ""
     was = "was cancelled" if view.state == TaskState.CANCELLED else f"has {view.state}"
     ending = f"{was}{because}".removesuffix(".")
     return FlowFailed(
@@ -138,13 +133,8 @@ def flow_failed(view: FlowView) -> FlowFailed:
         f"Continue it with `coordq flow retry {view.id}`.",
         id=view.id,
         state=view.state,
-        failed={step.key: step.error for step in failures},
+        failed={step.key: step.error for step in causing_steps(view)},
     )
-
-
-def _why(step: StepView) -> str:
-    error = step.error or {}
-    return f"{error.get('type', 'error')}: {error.get('message', 'no reason was recorded')}"
 
 
 def graph(flow: str | Flow | FlowPlan, *, form: str) -> Operation[str]:
@@ -187,6 +177,9 @@ def add_tasks(flow_id: str, flow: Flow, *, after: Any) -> Operation[dict[str, st
     view = yield from get(flow_id, steps=True)
     made = flow.plan(shard_of(flow_id))
     roots = tuple(Edge(_member(view, one)) for one in _listed(after))
+    added = sum(bool(step.callback_on) for step in made.steps)
+    if added and added + sum(step.is_callback for step in view.steps) > CALLBACKS_MAX:
+        raise InvalidFlow(f"A flow may have {CALLBACKS_MAX} callbacks.", flow=view.name)
     taken = {step.key for step in view.steps}
     for step in made.steps:
         if step.key in taken:
@@ -211,6 +204,10 @@ def _member(view: FlowView, which: str) -> str:
     """Returns the id of a flow's task, found by its key or id. Raises InvalidFlow."""
     for step in view.steps:
         if which in (step.key, step.id):
+            if step.is_callback:
+                raise InvalidFlow(
+                    f"Nothing can come after the callback {step.key!r}.", flow=view.name, step=which
+                )
             return step.id
     raise InvalidFlow(
         f"Flow {view.name!r} ({view.id}) has no task {which!r}.", flow=view.name, step=which

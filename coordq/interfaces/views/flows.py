@@ -73,6 +73,7 @@ def flow_fields(flow: FlowView) -> Fields:
     labels = flow.about.get("labels") or {}
     progressed = flow.progressed_ms and not flow.ended
     optional = {
+        "cause": one_line(flow.cause or ""),
         "duration": _duration(flow) if flow.ended else "",
         "last progress": f"{format_age(flow.progressed_ms)} ago" if progressed else "",
         "description": one_line(str(flow.about.get("description", ""))),

@@ -6,6 +6,7 @@ Works on records and lists of edges that were read before. lua/lib/edge_rules.lu
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -13,6 +14,8 @@ from typing import Final
 KNOWN_MAX: Final = 200_000
 """Tasks that are remembered, about 40 MB. With more of them there are no suspects."""
 _ID: Final = 22
+_CALLBACK: Final = re.compile(rb".*\n.* E=[sf]")
+"""The record of a callback, which waits for its flow and has no parents."""
 
 
 def children_in(record: bytes) -> Iterator[str]:
@@ -50,7 +53,7 @@ class WaitGraphScan:
         for task_id, record in zip(ids, records, strict=True):
             if record is None or record.count(b"\n") < 2:  # noqa: PLR2004 - not written by coordq
                 continue
-            if record.startswith(b"w"):
+            if record.startswith(b"w") and not _CALLBACK.match(record):
                 self.waiting[task_id] = state_and_version(record)
             if task_id in self.notifying or may_notify_children(record):
                 self.with_parent.update(children_in(record))

@@ -11,7 +11,14 @@ from pydantic_core import to_json
 from coordq.errors import PayloadTooLarge
 from coordq.ids import new_id
 from coordq.work.flow.invalid_flow import refuse
-from coordq.work.flow.plan import EDGES_INTO_MAX, STEPS_MAX, Edge, FlowPlan, PlannedStep
+from coordq.work.flow.plan import (
+    CALLBACKS_MAX,
+    EDGES_INTO_MAX,
+    STEPS_MAX,
+    Edge,
+    FlowPlan,
+    PlannedStep,
+)
 from coordq.work.flow.result_refs import FROM, Ref
 from coordq.work.flow.step import (
     EdgeSpec,
@@ -59,6 +66,8 @@ class FlowCompiler:
         self.ids = {step: new_id(shard) for step in order}
         steps = tuple(self._planned_step(self.specs[step]) for step in order)
         callbacks = [spec.step.key for spec in self.specs.values() if spec.callback_on]
+        if len(callbacks) > CALLBACKS_MAX:
+            refuse(self.flow, "", f"it has {len(callbacks)} callbacks; {CALLBACKS_MAX} are allowed")
         if callbacks:
             about = {**about, "callbacks": callbacks}
         return FlowPlan(flow_id, self.flow, steps, about, ttl_s)
@@ -66,7 +75,7 @@ class FlowCompiler:
     # -- edges ---------------------------------------------------------------------------------
 
     def _connect(self) -> None:
-        """Collect the edges into all steps; callbacks get edges from all ends of the flow."""
+        """Collect the edges into all steps; callbacks are drawn after all ends of the flow."""
         parents: set[Step] = set()
         may_fail: set[Step] = set()
         for step, spec in self.specs.items():
@@ -89,7 +98,7 @@ class FlowCompiler:
                 self.edges[step] = ends | spec.edges
             self._check_edges(spec, self.edges[step])
             for parent, edge in self.edges[step].items():
-                if self.specs[parent].map_args is not None:
+                if self.specs[parent].map_args is not None and not spec.callback_on:
                     self.map_children.setdefault(parent, []).append((step, edge))
 
     def _check_edges(self, spec: StepSpec, edges: Edges) -> None:
@@ -169,6 +178,7 @@ class FlowCompiler:
             fallback=self.ids[spec.fallback] if spec.fallback else None,
             is_fallback=spec.fallback_of is not None,
             signal=spec.signal,
+            callback_on=spec.callback_on,
             occurrence=self.occurrences.get(step, 1),
         )
 
@@ -243,6 +253,7 @@ class FlowCompiler:
                 spec, name, f"{parent.key!r} has no result when it failed: use its .error"
             )
         optional = edge.on == "always" or edge.policy in ("continue", "ignore") or spec.early
+        optional = optional or bool(spec.callback_on)
         return "?" if optional or (len(edges) > 1 and parent in self.skippable) else ""
 
     def _fallback_mark(self, spec: StepSpec, name: str, given: StepResult) -> str:

@@ -43,6 +43,8 @@ def has_single_edge(step: PlannedStep) -> bool:
 
 def edges_into(step: PlannedStep, *, counted: bool = False) -> Iterator[tuple[str, str]]:
     """Pairs of parent and encoded edge. counted: number the edge even if there is only one."""
+    if step.callback_on:
+        return
     if has_single_edge(step) and not counted:
         yield step.parents[0].parent, edge_text(step.id, step.parents[0])
         return
@@ -97,6 +99,7 @@ def encode_spec(
         "a": fallback_of,
         "D": step.delay_ms,
         "w": f"s:{quote(step.signal, safe='')}" if step.kind == "signal" else _WAITS[step.kind],
+        "E": step.callback_on[:1],
         "O": step.occurrence if step.occurrence > 1 else "",
         # in a flow, the graph has the parents
         "B": "" if flow else ",".join(edge.parent for edge in step.parents[:DEPENDS_ON_MAX]),
@@ -150,7 +153,7 @@ class FlowEncoder:
         for step in steps:
             edges = self._children[step.id]
             listed = self._has_edge_list(step.id)
-            single = not step.parents or has_single_edge(step)
+            single = not step.parents or step.callback_on or has_single_edge(step)
             flags = ("" if single else "n") + ("m" if listed else "")
             fallback_of = self._fallback_of.get(step.id, "")
             flow = self._into or self.plan.id
@@ -165,7 +168,7 @@ class FlowEncoder:
         """The edges into these steps that are not in the spec of a parent."""
         lists: dict[str, list[str]] = {}
         for step in steps:
-            if not step.parents and not step.is_fallback:
+            if not step.parents and not step.is_fallback and not step.callback_on:
                 lists.setdefault(self.plan.id, []).append(f"{step.id}{ROOT}")
             for parent, text in edges_into(step):
                 if self._has_edge_list(parent):
@@ -198,7 +201,7 @@ def encode_addition(
     new: list[Argument] = []
     counted = 0
     for step in steps:
-        single = not step.parents or (bool(flow) and has_single_edge(step))
+        single = not step.parents or step.callback_on or (bool(flow) and has_single_edge(step))
         spec = encode_spec(flow, step, (), fallback_of.get(step.id, ""))
         args += (step.id, "-" if single else "n", spec, step.args)
         for parent, text in edges_into(step, counted=not single):

@@ -356,15 +356,19 @@ class Flow(FlowMetadata, FlowBase):
     def on_success(
         self, task: Task, /, args: Mapping[str, Any] | None = None, **options: Any
     ) -> Step:
-        """Add a callback, a task that runs after all steps have succeeded."""
+        """Add a callback, a task that runs when the flow succeeds, after all its other tasks.
+
+        Steps among its arguments that were skipped, or whose failure was handled, give null. The
+        flow succeeds even if the callback fails.
+        """
         return self._callback("success", task, args, options)
 
     def on_failure(
         self, task: Task, /, args: Mapping[str, Any] | None = None, **options: Any
     ) -> Step:
-        """Add a callback, a task that runs after all steps have ended and one has failed.
+        """Add a callback, a task that runs each time the flow fails, after all its other tasks.
 
-        The flow fails even if the callback succeeds.
+        The flow fails even if the callback succeeds. A flow that is cancelled runs no callback.
         """
         return self._callback("failure", task, args, options)
 

@@ -17,6 +17,8 @@ STEPS_MAX: Final = 100_000
 """Steps of one flow."""
 EDGES_INTO_MAX: Final = 10_000
 """Parents of one step."""
+CALLBACKS_MAX: Final = 100
+"""Callbacks of one flow; one script starts them all."""
 OUTCOMES: Final = ("success", "failure", "always")
 """The outcomes of a parent with which an edge is met."""
 POLICIES: Final = ("fail", "skip", "continue", "ignore")
@@ -71,6 +73,8 @@ class PlannedStep:
     """The signal that it waits for."""
     occurrence: int = 1
     """Its number among steps that wait for this signal one after the other."""
+    callback_on: str = ""
+    """success or failure: it runs when the flow ends so. Its parents are only for pictures."""
 
 
 @dataclass(frozen=True, slots=True)

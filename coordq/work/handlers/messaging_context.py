@@ -133,6 +133,6 @@ class MessagingContext:
     def _message_id(self, topic: str, key: str) -> str:
         """An id that is the same in each run, and differs between handlers of one message."""
         position = f"={key}" if key else self._waits_of_run().key(f"publish {topic}")
-        listener = getattr(self._claim, "handled_by", "")
+        listener = self._waits_of_run().in_round(getattr(self._claim, "handled_by", ""))
         found: str = self.client.bus.derive_id(topic, self._claim.id, f"{listener}\0{position}")
         return found

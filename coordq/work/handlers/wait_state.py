@@ -38,6 +38,8 @@ class SavedState(JSONFields):
     wait failed, and is repeated because the task was requeued."""
     occurrences: Mapping[str, Sequence[int]] = field(default_factory=dict)
     """By question: how often it was asked before the first checkpoint after it, and the last."""
+    round: int = 0
+    """Of a callback: differs for each end of its flow, and is 0 for the first."""
 
 
 _EMPTY: Final = SavedState()
@@ -52,7 +54,7 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
     }
     state, _, counts = fields.get(STATE, b"null").partition(b"\n")
     occurrences = check_shape(read_json(counts or b"{}"), {str: [int]})
-    return SavedState(read_json(state), came, occurrences)
+    return SavedState(read_json(state), came, occurrences, int(fields.get("round", 0)))
 
 
 def dump_checkpoint(task: str, state: Any) -> bytes:
@@ -93,6 +95,10 @@ class Waits:
             return given
         self._counts[kind] += 1
         return f"{kind}.{self._counts[kind]}"
+
+    def in_round(self, key: str) -> str:
+        """The key of a spawn or publish, made different for each end that a callback runs for."""
+        return f"{key}:{self._saved.round}" if self._saved.round else key
 
     def next_occurrence(self, question: str) -> int:
         """Count a wait, and return its number among those with the same question."""

@@ -229,6 +229,20 @@ def _add_in_pages(shard: ShardClient, before: int) -> tuple[Call[Any], Check]:
 
 
 @case
+def flow_callback(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The last step ends, and the callback is released once."""
+    flows = FlowClient(shard)
+    submitted = flows.start(step("only"), step("cheer", callback_on="success"))
+    held = flows.take()["only"]
+
+    def check(_: Any) -> None:
+        flows.end("cheer")
+        assert (flows.outcome(submitted), flows.take()) == ("succeeded", {})
+
+    return finish(0, [TaskOutcome("succeeded", held.id, held.fence, b"1")]), check
+
+
+@case
 def flow_race(shard: ShardClient) -> tuple[Call[Any], Check]:
     """One step wins, and the other is cancelled once."""
     quick, other = step("quick"), step("other", name="unknown")

@@ -32,6 +32,12 @@ def continue_retry(
     return more
 
 
+def requeue_alone(flows: FlowClient, submitted: FlowPlan, task: PlannedStep) -> None:
+    """Requeue a step as in a cancelled flow, which does not go on by that."""
+    flows.shard.execute("HSET", flows.shard.key(f"flow:{submitted.id}"), "state", "cancelled")
+    assert flows.shard.requeue(task.id) == ["ok"]
+
+
 def failed_join(flows: FlowClient) -> tuple[FlowPlan, list[PlannedStep]]:
     """A failed flow: one parent of a join failed, and was requeued by itself."""
     steps = [step("requeued"), step("other")]
@@ -40,7 +46,7 @@ def failed_join(flows: FlowClient) -> tuple[FlowPlan, list[PlannedStep]]:
     claims = flows.take()
     flows.finish(claims["other"])
     flows.finish(claims["requeued"], "failed")
-    assert flows.shard.requeue(steps[0].id) == ["ok"]
+    requeue_alone(flows, submitted, steps[0])
     return submitted, [*steps, join]
 
 
@@ -78,7 +84,7 @@ def test_a_join_waits_for_all_parents_during_a_retry(flows: FlowClient, pages: i
     claims = flows.take()
     flows.finish(claims["bad"], "failed")
     flows.finish(claims["first"], "failed")
-    flows.shard.requeue(first.id)
+    requeue_alone(flows, submitted, first)
     claims = flows.take()
 
     more = continue_retry(flows, submitted, pages)
@@ -156,7 +162,7 @@ def test_a_requeued_fallback_runs_instead_of_its_task(flows: FlowClient) -> None
     submitted = flows.start(first, spare, child)
     flows.end("first", how="failed")
     flows.end("spare", how="failed")
-    flows.shard.requeue(spare.id)
+    requeue_alone(flows, submitted, spare)
 
     continue_retry(flows, submitted)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import PartialFailure, report
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -47,11 +47,19 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes
 @click.command("retry", cls=CLICommand)
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
-    """Run failed, cancelled or scheduled tasks now, with all their attempts."""
+    """Run failed, cancelled or scheduled tasks now, with all their attempts.
+
+    The id of a flow retries that flow.
+    """
 
     def retry(client: Client, task_id: str) -> Outcome:
-        task = client.tasks.retry(task_id)
-        return task.state.value, {"state": task.state.value, "worker": None}
+        try:
+            state: str = client.tasks.retry(task_id).state.value
+        except TaskNotFound as error:
+            if "flow" not in error.facts:
+                raise
+            state = client.flows.retry(task_id).state
+        return state, {"state": state, "worker": None}
 
     with printing_warnings(cli):
         _for_each(cli, ids, retry)

@@ -65,6 +65,8 @@ class StepView(JSONFields):
     error: dict[str, Any] | None = None
     fallback: str | None = None
     """The id of the step that runs in its place when it fails for good."""
+    is_callback: bool = False
+    """Whether it is a callback or was spawned by one, and so has no part in the flow's outcome."""
 
     @property
     def ended(self) -> bool:
@@ -112,6 +114,10 @@ class FlowView(JSONFields):
     """As in `FlowPlan.about`."""
     stuck_reason: str | None = None
     """Why it has been stuck since a step ended last, if a supervisor has noticed that."""
+    outcome: str | None = None
+    """The state in which it ends. It is known when its callbacks start; before that it is None."""
+    cause: str | None = None
+    """Why it failed or was cancelled, for people. Read together with the steps."""
     result: Any = None
     """The result of the step that it returns, if it has succeeded. Read together with the steps."""
     steps: tuple[StepView, ...] = ()
@@ -163,7 +169,7 @@ class FlowView(JSONFields):
         A step that was replaced by its fallback keeps its key. Callbacks and maps over a result are
         left out.
         """
-        excluded = {step.id for step in self.steps if step.key in self.about.get("callbacks", ())}
+        excluded = {step.id for step in self.steps if step.is_callback}
         before = {
             edge.parent
             for edge in self.edges
@@ -225,6 +231,7 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
             progressed_ms=read_ms(texts.get("moved", 0)),
             ttl_s=_count(texts, "ttl_s"),
             about=check_shape(read_json(texts.get("about") or b"{}"), dict),
+            outcome=texts.get("state" if "ended" in texts else "outcome", b"").decode() or None,
             stuck_reason=_read_blocker(texts),
             total=_count(texts, "total"),
             left=_count(texts, "left"),
@@ -266,6 +273,7 @@ def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
             result=value if state is TaskState.SUCCEEDED else None,
             error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
             fallback=_spec_option(spec, b" k="),
+            is_callback=b" E=" in spec,
         )
     except READ_ERRORS as error:
         raise UnrecognizedData(

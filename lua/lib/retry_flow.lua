@@ -1,0 +1,201 @@
+--[[
+lib/retry_flow: runs tasks of a flow again, in two passes over its tasks, page by page.
+
+The first pass makes every task that failed, was cancelled or was skipped wait again, as if it had never run, with all
+its edges uncounted. The second pass propagates the end of each task that has ended. A failed task whose alternative
+succeeded, or runs, stays as it is. Until the first pass is over no edge is fired: the flow is in the state retrying.
+Tasks that were requeued one by one are running meanwhile and may end at any moment: flag y leaves the propagation of
+their end to the second pass, so that it happens once.
+
+A partial retry follows the requeue of a step. It leaves the other tasks that failed or were cancelled as they are, and
+decides anew about those that never ran. No client drives it: the due member r<flow> does, while the field partial is
+set. lib/propagate_completion includes this.
+]]
+local function make_retry(flow, flows)
+  local key, retry = KEYS[1] .. 'flow:' .. flow, {}
+
+  local function persist_task(id)
+    for _, name in ipairs({ 't:', 'p:', 'children:', 'pending-parents:', 'checkpoint:' }) do
+      redis.call('PERSIST', KEYS[1] .. name .. id)
+    end
+  end
+
+  -- Whether an alternative of the task succeeded, or was requeued and is running.
+  local function replaced(task)
+    for _ = 1, 100 do
+      local id = option(task, 'k')
+      task = id and load_record(id)
+      if not task then return false end
+      if task.state == 's' then return true end
+      if string.find('dqrp', task.state, 1, true) then return string.find(task.flags, 'v', 1, true) ~= nil end
+    end
+    return false
+  end
+
+  -- Whether a task failed or was cancelled by itself, and so is left as it is by a partial retry.
+  local function ended_by_itself(task)
+    if not string.find('fc', task.state, 1, true) or string.find(task.flags, '[ou]') then return false end
+    local first = option(task, 'a')
+    first = first and load_record(first)
+    return not first or first.state == 'f'
+  end
+
+  -- Whether the child of an edge is suspended until the next end of a requeued task.
+  local function waits_again(edge, task)
+    local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. string.sub(edge, 1, 22), 'wait')
+    return wait and string.find(wait, task.id, 1, true)
+  end
+
+  -- Removes edges to tasks that were told of the end and must not be told again: those outside the flow, and suspended
+  -- ones. stays: its failure stays, and an edge to itself records that a suspended task has handled it.
+  local function remove_notified_edges(task, stays)
+    if not string.find(task.flags, 'z', 1, true) or not string.find(task.flags, 'm', 1, true) then return end
+    if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 1 then return end
+    local children_key, was_awaited = KEYS[1] .. 'children:' .. task.id, false
+    for _, edge in ipairs(redis.call('LRANGE', children_key, 0, -1)) do
+      local child = string.sub(edge, 24, 24) ~= 'w' and load_record(string.sub(edge, 1, 22))
+      local is_kept = child and option(child, 'f') == flow or not child and waits_again(edge, task)
+      if not is_kept then redis.call('LREM', children_key, 0, edge) end
+      was_awaited = was_awaited or string.sub(edge, 24, 24) == 'w'
+    end
+    if stays and was_awaited then redis.call('RPUSH', children_key, task.id .. 'aw') end
+  end
+
+  -- flags: to be added; the record must have one at least.
+  local function reset_to_waiting(task, flags)
+    redis.call('ZREM', KEYS[1] .. 'dead', task.id)
+    task.flags = string.gsub(task.flags, '[^smn]', '') .. flags
+    task.state, task.version, task.since, task.worker = 'w', task.version + 1, now, '-'
+    task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'
+    if has_checkpoint(task) then clear_failed_waits(task) end
+    task.text = string.sub(task.text, 1, args_end(task)) -- without the old outcome
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    local pending_key = KEYS[1] .. 'pending-parents:' .. task.id
+    if string.find(task.flags, 'n', 1, true) then
+      redis.call('HDEL', pending_key, 'neutral', 'lost', 'skip', 'ignored', 'called')
+      redis.call('HSET', pending_key, 'left', redis.call('HGET', pending_key, 'of'))
+    end
+    local total_ms = option(task, 'd')
+    if total_ms then redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', now + total_ms), 'y' .. task.id) end
+    add_event(task.id, 'waiting', task)
+  end
+
+  local function clear_edge_progress(id)
+    redis.call('HDEL', KEYS[1] .. 'edge-progress', id)
+    redis.call('ZREM', KEYS[1] .. 'due', 'e' .. id)
+  end
+
+  -- A callback starts anew at each end of its flow, and what it spawns and publishes then is no repetition.
+  function retry.reset_callback(task, flags)
+    redis.call('UNLINK', KEYS[1] .. 'checkpoint:' .. task.id)
+    save_checkpoint(task, 'round', task.version)
+    reset_to_waiting(task, flags)
+  end
+
+  -- First pass. A task without a successful alternative counts as unfinished until its end is propagated again.
+  local function reset(task, is_partial)
+    local callback = option(task, 'E')
+    local stays = is_partial and not callback and ended_by_itself(task)
+    persist_task(task.id)
+    remove_notified_edges(task, stays)
+    clear_edge_progress(task.id)
+    local other = stays and option(task, 'k') and load_record(option(task, 'k'))
+    if replaced(task) or other and string.find(other.flags, 'v', 1, true) then
+      redis.call('HINCRBY', key, 'failed', 1)
+      redis.call('HINCRBY', key, 'handled', 1)
+      return
+    end
+    redis.call('HINCRBY', key, 'left', 1)
+    if callback and callback ~= 'x' then
+      if string.find('sfc', task.state, 1, true) then return retry.reset_callback(task, 'zy') end
+      if task.state ~= 'w' then add_flag(task, 'v') end
+    elseif string.find('fc', task.state, 1, true) and not stays and not callback then
+      return reset_to_waiting(task, 'zy')
+    end
+    add_flag(task, 'z')
+    add_flag(task, 'y')
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+  end
+
+  -- Second pass: propagates the end of tasks that have ended; the others will do so themselves.
+  local function propagate_again(task)
+    if not string.find(task.flags, 'y', 1, true) then return end
+    local ended = string.find('sfc', task.state, 1, true)
+    local flags = string.gsub(task.flags, ended and 'y' or '[zy]', '')
+    task.flags = flags == '' and '-' or flags
+    persist_task(task.id)
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    if ended then ended_tasks[#ended_tasks + 1] = task end
+    -- the tasks that it did not wait for are waiting again by now
+    if task.state == 's' and redis.call('HEXISTS', KEYS[1] .. 'pending-parents:' .. task.id, 'rivals') == 1 then
+      redis.call('HDEL', KEYS[1] .. 'pending-parents:' .. task.id, 'called')
+      redis.call('ZADD', KEYS[1] .. 'due', now, 'c' .. task.id)
+    end
+  end
+
+  local function page(offset, limit)
+    local tasks, keys, ids = {}, {}, redis.call('LRANGE', key .. ':ids', offset, offset + limit - 1)
+    local unreadable = 0
+    for i, id in ipairs(ids) do keys[i] = KEYS[1] .. 't:' .. id end
+    for i, text in ipairs(#ids > 0 and redis.call('MGET', unpack(keys)) or {}) do
+      local task = text and parse_record(text)
+      if task then
+        task.id = ids[i]
+        tasks[#tasks + 1] = task
+      elseif text then
+        unreadable = unreadable + 1
+      end
+    end
+    return tasks, #ids, unreadable
+  end
+
+  function retry.begin(nonce)
+    local name = redis.call('HGET', key, 'name') or '-'
+    for _, rest in ipairs({ '', ':ids', ':graph' }) do redis.call('PERSIST', key .. rest) end
+    redis.call('PERSIST', KEYS[1] .. 'children:' .. flow)
+    redis.call('HSET', key, 'state', 'retrying', 'retried', nonce, 'at', 0, 'left', 0, 'failed', 0, 'handled', 0,
+      'cancelled', 0, 'skipped', 0, 'unhandled', 0)
+    redis.call('HDEL', key, 'cancel', 'ended', 'firing', 'outcome', 'requeued', 'partial')
+    redis.call('ZREM', KEYS[1] .. 'due', 'r' .. flow)
+    clear_edge_progress(flow)
+    redis.call('ZREM', KEYS[1] .. 'flows:ended', flow)
+    redis.call('ZADD', KEYS[1] .. 'flows:open', now, flow)
+    add_event(flow, 'flow-retried', { version = 1, fence = '0', queue = '-', name = name })
+  end
+
+  function retry.begin_partial()
+    local queue = redis.call('HGET', key, 'requeued')
+    retry.begin(string.format('%.0f', now_us))
+    redis.call('HSET', key, 'partial', 1)
+    redis.call('ZADD', KEYS[1] .. 'due', now, 'r' .. flow)
+    add_markers(queue, '*', 1)
+  end
+
+  -- Looks at the next tasks. Returns whether the retry needs more calls, and how many it has looked at.
+  function retry.next_page(limit)
+    local at, firing, is_partial = unpack(redis.call('HMGET', key, 'at', 'firing', 'partial'))
+    at = tonumber(at or 0) or 0
+    local tasks, read, unreadable = page(at, limit)
+    if unreadable > 0 and not firing then -- they cannot run again, so the flow cannot succeed
+      redis.call('HINCRBY', key, 'failed', unreadable)
+      redis.call('HINCRBY', key, 'unhandled', unreadable)
+    end
+    for _, task in ipairs(tasks) do
+      if firing then propagate_again(task) else reset(task, is_partial) end
+    end
+    if firing and at == 0 then flows.start(flow) else flows.propagate() end
+    if at + read < redis.call('LLEN', key .. ':ids') then
+      redis.call('HSET', key, 'at', at + read)
+    elseif not firing then
+      redis.call('HSET', key, 'at', 0, 'firing', 1, 'state', 'running')
+    else
+      redis.call('HDEL', key, 'at', 'firing', 'partial')
+      redis.call('ZREM', KEYS[1] .. 'due', 'r' .. flow)
+      flows.end_flow(flow)
+      return false, read
+    end
+    return true, read
+  end
+
+  return retry
+end
