@@ -17,7 +17,6 @@ from coordq.fleet.semantic.routes import Route, Routes, check_text, checked
 from coordq.fleet.semantic.routes_file import RoutesFile, read_routes
 from coordq.similarity.embedder import Embedding
 from coordq.similarity.lexical import LexicalEmbedder
-from coordq.similarity.word_vectors import WordVectors
 
 MAX_AGE_S: Final = 1.0
 """The directory is updated when it is older."""
@@ -68,8 +67,8 @@ class RegistryRouter:
 
     @property
     def is_quick(self) -> bool:
-        """Whether an event loop can call the embedder: it needs no file, network or thread."""
-        return isinstance(self.current.embedder, LexicalEmbedder | WordVectors)
+        """Whether an event loop can call the embedder: it runs no model, and does no I/O."""
+        return isinstance(self.current.embedder, LexicalEmbedder)
 
     def should_refresh(self) -> bool:
         """Returns whether to update the directory now. Only one caller at a time gets True."""

@@ -173,7 +173,8 @@ class RoutedSend:
             yield from agents.update_directory(self._directory)
 
     def _near(self, one: RouteCandidate) -> bool:
-        return one.near if self.request.threshold is None else one.score >= self.request.threshold
+        least = one.threshold if self.request.threshold is None else self.request.threshold
+        return one.score >= least and not one.negated
 
     def _may_have_more_candidates(self, decision: RouteDecision) -> bool:
         """Returns whether there may be others that are similar enough."""
@@ -279,6 +280,8 @@ class RoutedSend:
                 decision, f" Nor does any group subscribe to the fallback, {self._fallback}."
             )
         why = "no similar agent can receive it" if self._skipped else "no agent is similar enough"
+        if decision.negated and not self._skipped:
+            why = "the text says what is not wanted"
         reasons = (f"{why}, and this is the fallback",)
         self._sent.append(RoutedMessage(self._fallback, *published, None, reasons))
 
@@ -293,6 +296,8 @@ class RoutedSend:
             name, why = next(iter(self._skipped.items()))
             others = f", and {len(self._skipped) - 1} more" if len(self._skipped) > 1 else ""
             text = f"No agent that is similar enough can receive it: {name}, because {why}{others}."
+        elif decision.negated:
+            text = "The text says what is not wanted, so no agent gets it. Give a fallback."
         elif nearest is not None:
             text = (
                 f"No agent is similar enough: {nearest.route} is nearest with {nearest.score:.2f}. "

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, runtime_check
 
 from coordq.errors import InvalidEmbedding, InvalidSetting
 from coordq.similarity.lexical import LexicalEmbedder
-from coordq.similarity.word_vectors import WordVectors, installed
+from coordq.similarity.sentence_encoder import SentenceEncoder, installed
 
 if TYPE_CHECKING:
     import numpy as np
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     Matrix: TypeAlias = NDArray[np.float32]
 
 DIMENSIONS_MAX: Final = 16_384
-NAMES: Final = ("lexical", "wordllama")
+NAMES: Final = ("lexical", "semantic")
 """The embedders of coordq; see `choose`."""
 
 
@@ -59,12 +59,12 @@ class CallableEmbedder:
 def choose(embedder: Embedding = None) -> Embedder:
     """Find an embedder by name, object or function; None for `lexical`.
 
-    Raises InvalidSetting for an unknown name, or one whose extra is not installed.
+    Raises InvalidSetting for an unknown name, or one whose extra or model cannot be had.
     """
     if embedder is None or embedder == LexicalEmbedder.name:
         return LexicalEmbedder()
-    if embedder == WordVectors.name:
-        return WordVectors()
+    if embedder == SentenceEncoder.name:
+        return SentenceEncoder()
     if isinstance(embedder, str):
         raise InvalidSetting(
             f"There is no embedder {embedder!r}. Use {' or '.join(NAMES)}, or pass a callable.",
@@ -90,7 +90,7 @@ def embedded(embedder: Embedder, texts: Sequence[str], dimensions: int | None = 
     """Embed texts, and validate the vectors. Raises InvalidEmbedding."""
     import numpy as np
 
-    if isinstance(embedder, LexicalEmbedder | WordVectors):  # their vectors are always valid
+    if isinstance(embedder, LexicalEmbedder):  # its vectors are always valid
         return embedder.embed(texts)
     given = embedder.embed(list(texts))
     try:

@@ -1,7 +1,7 @@
 """The default embedder: texts are similar if they share words and parts of words.
 
 It knows spelling, not meaning. "Refund my order" is similar to "order was refunded", but not to "I
-want my money back". That needs a model: see `word_vectors.py`, or any callable.
+want my money back". That needs a model: see `sentence_encoder.py`, or any callable.
 """
 
 from __future__ import annotations

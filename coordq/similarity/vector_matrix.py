@@ -102,6 +102,15 @@ def cosine(row: Matrix, query: Matrix, inverse: float) -> float:
     return max(-1.0, min(1.0, round(float(row @ query) * float(inverse) * _ONE) / _ONE))
 
 
+def unit(vectors: Matrix) -> Matrix:
+    """A vector, or each row of a matrix, scaled to length 1; a zero vector stays one."""
+    import numpy as np
+
+    lengths = np.linalg.norm(vectors, axis=-1, keepdims=True)
+    scaled: Matrix = vectors / np.where(lengths, lengths, 1).astype(np.float32)
+    return scaled
+
+
 def whole(vector: Matrix) -> tuple[Matrix, float]:
     """A vector scaled to whole numbers, and 1 / its length; zeros and 0 for a zero vector."""
     import numpy as np

@@ -68,7 +68,7 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "agents, 1,000: recommend among all, p50, ms": ("<=", 5),
     **{
         f"routing, {name}: {figure}": goal
-        for name in ("lexical", "wordllama")
+        for name in ("lexical", "semantic")
         for figure, goal in {
             "decision, not cached, p50, ms": ("<=", 2.0),
             "decision, same text, p50, ms": ("<=", 0.1),
@@ -77,6 +77,12 @@ GOALS: Mapping[str, tuple[str, float]] = {
             "held out: hits at 0.85 of other wordings alone, %": (">=", 60.0),
         }.items()
     },
+    "routing, semantic: held out: right of all, %": (">=", 80.0),
+    # A model has to read each new text, also a similar one.
+    "routing, semantic: decision, not cached, p50, ms": ("<=", 200.0),
+    "routing, semantic: decision, similar text, p50, ms": ("<=", 200.0),
+    "time to agent, semantic, 200 ms to decline: routing : chance": ("<=", 0.1),
+    "time to agent, semantic, 200 ms to decline: routing : turns": ("<=", 0.1),
 }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from statistics import median, quantiles
 from time import thread_time
@@ -31,7 +31,8 @@ from coordq.fleet.semantic.evaluation_set import (
     LabelledText,
 )
 from coordq.fleet.semantic.router import SemanticRouter
-from coordq.similarity.embedder import available, choose
+from coordq.similarity.embedder import Embedder, available, choose
+from coordq.similarity.sentence_encoder import SentenceEncoder
 
 ROUTES: Final = 1_000
 PHRASES: Final = 3
@@ -61,22 +62,32 @@ def routing(_server: BenchmarkServer) -> Figures:
     tuned, held = tuning_set(), held_out()
     figures: Figures = {}
     for name in available():
-        by_tuned = evaluate_router(SemanticRouter(tuned.file.routes, embedder=name), tuned.texts)
+        embedder = remembering(choose(name))
+        by_tuned = evaluate_router(
+            SemanticRouter(tuned.file.routes, embedder=embedder), tuned.texts
+        )
         measured = {
             "right of the 375 texts it was tuned by, %": by_tuned.accuracy * 100,
-            **_accuracy(name, held),
-            **_stream(name, held),
+            **_accuracy(embedder, held),
+            **_stream(embedder, held),
             **_speed(name, tuned),
         }
         figures |= {f"routing, {name}: {figure}": value for figure, value in measured.items()}
     return figures
 
 
-def _accuracy(name: str, held: LabelledSet) -> Figures:
-    verdict = evaluate_router(SemanticRouter(held.file.routes, embedder=name), held.texts)
+def remembering(embedder: Embedder) -> Embedder:
+    """Lets the model of an embedder read each text once, for figures that are not times."""
+    if isinstance(embedder, SentenceEncoder):
+        vars(embedder)["encode"] = cache(embedder.encode)
+    return embedder
+
+
+def _accuracy(embedder: Embedder, held: LabelledSet) -> Figures:
+    verdict = evaluate_router(SemanticRouter(held.file.routes, embedder=embedder), held.texts)
     kinds = verdict.by_kind
     return {
-        f"held out: right of all {verdict.texts}, %": verdict.accuracy * 100,
+        "held out: right of all, %": verdict.accuracy * 100,
         "held out: right of plain requests, %": kinds[REQUESTS] * 100,
         "held out: right of hard ones, %": kinds[HARD] * 100,
         "held out: left alone of those that belong nowhere, %": kinds[UNMATCHED] * 100,
@@ -85,7 +96,7 @@ def _accuracy(name: str, held: LabelledSet) -> Figures:
     }
 
 
-def _stream(name: str, held: LabelledSet) -> Figures:
+def _stream(embedder: Embedder, held: LabelledSet) -> Figures:
     """Routes streams of texts, each from an empty cache; checks every similar hit."""
     figures: Figures = {}
     for similarity in (0.85, 0.95):
@@ -96,7 +107,7 @@ def _stream(name: str, held: LabelledSet) -> Figures:
         ) -> CacheEvaluation:
             routes = held.file.routes
             return evaluate_cache(
-                SemanticRouter(routes, embedder=name, fallback="desk", caching=caching), texts
+                SemanticRouter(routes, embedder=embedder, fallback="desk", caching=caching), texts
             )
 
         streams = [evaluate(request_stream(held, STREAM, seed)) for seed in range(STREAMS)]

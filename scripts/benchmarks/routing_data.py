@@ -23,8 +23,13 @@ def tuning_set() -> LabelledSet:
     return read_labelled(_DATA / "labelled.yaml")
 
 
+def development_set() -> LabelledSet:
+    """More texts by which it was tuned, for the same routes; many have a negation."""
+    return LabelledSet(read_labelled(_DATA / "development.yaml").texts, tuning_set().file)
+
+
 def held_out() -> LabelledSet:
-    """The set for measurements: 237 texts for the same 25 routes."""
+    """The set for measurements: other texts for the same 25 routes."""
     return LabelledSet(read_labelled(_DATA / "heldout.yaml").texts, tuning_set().file)
 
 

@@ -20,6 +20,7 @@ from benchmarks import (
     routing,
     scaling,
     tasks,
+    time_to_agent,
 )
 from benchmarks.redis_server import BenchmarkServer
 
@@ -40,12 +41,14 @@ STEPS: dict[str, Step] = {
     "fairness": fairness.fairness,
     "limits": limits.limits,
     "routing": routing.routing,
+    "time-to-agent": time_to_agent.time_to_agent,
     "agents": agents.agents,
     "breakers": breakers.breakers,
     "bus": bus.bus,
     "listeners": listeners.listeners,
 }
 LONG = (
+    "time-to-agent",
     *("scale", "cluster", "flows", "fairness", "limits", "breakers", "routing", "agents", "bus"),
     "listeners",
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks import routing
+from benchmarks import routing, time_to_agent
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
 from benchmarks.routing_data import (
@@ -33,3 +33,17 @@ def test_each_embedder_has_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(goals) == 5
     assert goals <= set(figures)
     assert all(value >= 0 for value in figures.values())
+
+
+def test_each_way_reaches_the_capable_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a real worker; routing asks the fewest."""
+    monkeypatch.setattr(time_to_agent, "TEXTS", 12)
+    monkeypatch.setattr(time_to_agent, "RATE", 1000)
+    monkeypatch.setattr(time_to_agent, "DECLINE_MS", (0,))
+    monkeypatch.setattr(time_to_agent, "available", lambda: ("lexical",))
+    with BenchmarkServer() as server:
+        figures = time_to_agent.time_to_agent(server)
+
+    by_routing, *others = (value for name, value in figures.items() if name.endswith("asked"))
+    assert 1 <= by_routing < min(others)
+    assert all(value > 0 for value in figures.values())

@@ -12,11 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidEmbedding, InvalidSetting
-from coordq.similarity.embedder import Embedder, available, choose, embedded
+from coordq.similarity.embedder import NAMES, Embedder, available, choose, embedded
 from coordq.similarity.lexical import LexicalEmbedder
 from coordq.similarity.vector_matrix import VectorMatrix
+from tests.models import embedder_named, encoder
 
-installed = pytest.mark.parametrize("name", available())
+installed = pytest.mark.parametrize("name", NAMES)
 
 
 def score(embedder: Embedder, one: str, other: str) -> float:
@@ -30,7 +31,7 @@ def score(embedder: Embedder, one: str, other: str) -> float:
 @installed
 def test_similar_texts_have_a_higher_score(name: str) -> None:
     """Above and below the threshold."""
-    embedder = choose(name)
+    embedder = embedder_named(name)
 
     near = score(embedder, "please refund my order", "I want a refund of the order")
     far = score(embedder, "please refund my order", "the weather is nice in Oslo")
@@ -38,19 +39,18 @@ def test_similar_texts_have_a_higher_score(name: str) -> None:
     assert near > embedder.threshold > far
 
 
-@pytest.mark.skipif("wordllama" not in available(), reason="coordq[semantic] is not installed")
 def test_only_the_model_knows_meaning() -> None:
     """The default compares spelling, the model knows that a car is a vehicle."""
     texts = ("my car is broken", "the vehicle was damaged")
 
-    assert score(choose("wordllama"), *texts) > 0.4
+    assert score(encoder(), *texts) > 0.4
     assert score(choose("lexical"), *texts) < 0.1
 
 
 @installed
 def test_a_vector_depends_only_on_its_text(name: str) -> None:
     """Not on the other texts of the call."""
-    embedder = choose(name)
+    embedder = embedder_named(name)
     texts = ["one text", "another, longer one", "", "and a third"]
 
     together = embedded(embedder, texts)
@@ -110,10 +110,10 @@ def test_an_unknown_embedder_is_refused(value: Any) -> None:
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """Instead of a ModuleNotFoundError."""
-    monkeypatch.setattr("coordq.similarity.word_vectors.find_spec", lambda _: None)
+    monkeypatch.setattr("coordq.similarity.sentence_encoder.find_spec", lambda _: None)
 
     with pytest.raises(InvalidSetting, match=r"coordq\[semantic\]"):
-        choose("wordllama")
+        choose("semantic")
     assert available() == ("lexical",)
 
 

@@ -14,6 +14,7 @@ import pytest
 import coordq
 from coordq import Client, RouteCacheOptions
 from coordq.errors import InvalidRoutes, NoRoute
+from tests.models import encoder
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -95,6 +96,22 @@ def test_the_default_embedder_compares_only_spelling(client: Client) -> None:
     client.routing.configure(embedder=embed, threshold=0.9)
 
     assert client.routing.route("my money back").route == "ann"
+
+
+def test_the_semantic_embedder_compares_meaning(client: Client) -> None:
+    """It needs `pip install coordq[semantic]`, and downloads its model on first use."""
+    encoder()  # skips this test where the model cannot be downloaded
+    client.routing.configure(embedder="semantic")
+
+    assert client.routing.route("I want my money back").route == "ann"
+    assert client.routing.route("the package has not come").route == "bob"
+
+
+def test_what_is_not_wanted_is_not_routed(client: Client) -> None:
+    """Such a text goes to the fallback, if there is one."""
+    decision = client.routing.route("do not refund the invoice")
+
+    assert (decision.route, decision.negated) == (None, True)
 
 
 def test_decisions_are_cached(client: Client) -> None:

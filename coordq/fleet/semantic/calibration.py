@@ -69,7 +69,9 @@ def threshold_for(
     scored: list[Scored] = []
     for one in texts:
         nearest = router.route(one.text, fresh=True).candidates[:1]
-        scored += [(found.score, found.route == one.route) for found in nearest]
+        scored += [
+            (found.score, found.route == one.route) for found in nearest if not found.negated
+        ]
     return _calibrate(scored, target, len(scored))
 
 

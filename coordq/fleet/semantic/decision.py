@@ -33,18 +33,20 @@ class RouteCandidate(JSONFields):
     """Its most similar phrase."""
     threshold: float
     """The score that it needs."""
+    negated: bool = False
+    """Whether a negation in the text rules it out, whatever its score."""
 
     @property
     def near(self) -> bool:
-        """Whether it reaches its threshold."""
-        return self.score >= self.threshold
+        """Whether it reaches its threshold, and is not ruled out."""
+        return self.score >= self.threshold and not self.negated
 
 
 @dataclass(frozen=True, slots=True)
 class RouteDecision(JSONFields):
     """The route for a text."""
 
-    JSON_PROPERTIES = ("score", "margin")
+    JSON_PROPERTIES = ("score", "margin", "negated")
 
     route: str | None
     """The best route, else the fallback, else None."""
@@ -75,9 +77,15 @@ class RouteDecision(JSONFields):
         second = self.candidates[1].score if len(self.candidates) > 1 else 0.0
         return round(self.score - second, 4)
 
+    @property
+    def negated(self) -> bool:
+        """Whether no route was chosen because the text says what is not wanted."""
+        return bool(self.candidates) and self.candidates[0].negated
+
     def explain(self) -> list[str]:
         """Explain the decision: the route, the rule, and each candidate."""
-        lines = [f"{self.route or 'no route'}: {_REASONS[self.rule]}"]
+        reason = "the text says what is not wanted" if self.negated else _REASONS[self.rule]
+        lines = [f"{self.route or 'no route'}: {reason}"]
         lines += [
             self._explain_candidate(place)
             for place in range(min(CANDIDATES_SHOWN, len(self.candidates)))
@@ -95,6 +103,8 @@ class RouteDecision(JSONFields):
     def _explain_candidate(self, place: int) -> str:
         one = self.candidates[place]
         words = f'{one.route} {one.score:.4f} for "{one.phrase}"'
+        if one.negated:
+            return f"{words}: ruled out by a negation"
         if not one.near:
             return f"{words}: below its threshold {one.threshold:g}"
         if one.route in self.routes:

@@ -4,16 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from coordq.similarity.vector_matrix import VectorMatrix
+from coordq.similarity.vector_matrix import DIGITS, VectorMatrix, unit
 
 if TYPE_CHECKING:
     from coordq.similarity.embedder import Matrix
 
+CENTROID_SHARE: Final = 0.7
+"""The share of a route's centroid in its score; its most similar phrase has the rest."""
+PHRASE_FLOOR: Final = 0.8
+"""A score is at least this share of that phrase's: the centroid of many subjects is like none."""
+
+
+def centroid(phrases: Matrix, name: Matrix) -> Matrix:
+    """The mean of a route's phrases, plus its name as far as that is similar to them.
+
+    So "billing" adds to what the route means, and "worker-3" hardly does.
+    """
+    mean, name = unit(unit(phrases).sum(axis=0)), unit(name)
+    return mean + max(0.0, float(mean @ name)) * name
+
 
 class Index:
-    """Routes by name, with a vector for each phrase.
+    """Routes by name, with a vector for each phrase, and perhaps a centroid.
 
     The result of a search depends only on the present routes, not on their history.
     """
@@ -26,14 +40,20 @@ class Index:
         self._names: list[str | None] = []
         self._free: list[int] = []
         self._owners: Any = None
+        self._centroids: dict[int, int] = {}  # slots, by the number of the route
 
-    def put(self, name: str, phrases: Sequence[str], vectors: Matrix) -> None:
-        """Add or replace a route, with a vector for each phrase."""
+    def put(
+        self, name: str, phrases: Sequence[str], vectors: Matrix, center: Matrix | None = None
+    ) -> None:
+        """Add or replace a route, with a vector for each phrase. center: its `centroid`."""
         self.drop(name)
         self._numbers[name] = number = self._next_number(name)
         self._phrases[name] = tuple(phrases)
         self._slots[name] = [self._rows.add(vector) for vector in vectors]
         self._set_owner(self._slots[name], number)
+        if center is not None:
+            self._centroids[number] = self._rows.add(center)
+            self._set_owner([self._centroids[number]], -1)
 
     def drop(self, name: str) -> None:
         """Remove a route, if it exists."""
@@ -43,6 +63,8 @@ class Index:
         self._phrases.pop(name, None)
         number = self._numbers.pop(name, None)
         if number is not None:
+            if number in self._centroids:
+                self._rows.remove(self._centroids.pop(number))
             self._names[number] = None
             heappush(self._free, number)
 
@@ -57,6 +79,10 @@ class Index:
         owners = self._owners[: len(scores)] if len(scores) else np.zeros(0, dtype=np.intp)
         held = owners >= 0
         np.maximum.at(best, owners[held], scores[held])
+        if self._centroids:
+            numbers, slots = list(self._centroids), list(self._centroids.values())
+            mixed = CENTROID_SHARE * scores[slots] + (1 - CENTROID_SHARE) * best[numbers]
+            best[numbers] = np.maximum(mixed, PHRASE_FLOOR * best[numbers]).round(DIGITS)
         if among is not None:
             best[[n for n, name in enumerate(self._names) if name not in among]] = -2.0
         found = [(-float(best[n]), name) for n in _highest(best, limit) if (name := self._names[n])]

@@ -10,25 +10,29 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.errors import InvalidOption
 from coordq.fleet.semantic.cache import RouteCache, RouteCacheOptions, RouteCacheStats
 from coordq.fleet.semantic.decision import RouteCandidate, RouteDecision, Rule
-from coordq.fleet.semantic.index import Index
+from coordq.fleet.semantic.index import Index, centroid
+from coordq.fleet.semantic.negation import NegatedText, split_negated
 from coordq.fleet.semantic.routes import Route, Routes, check_text, check_threshold, checked
 from coordq.names import check_name
 from coordq.number_validation import is_whole
 from coordq.similarity.embedder import Embedding, choose, embedded
-from coordq.similarity.tokenizer import folded
+from coordq.similarity.sentence_encoder import SentenceEncoder
+from coordq.similarity.tokenizer import folded, words
 
 if TYPE_CHECKING:
     from coordq.similarity.embedder import Matrix
 
 TOP_MAX: Final = 16
 """The most routes that one decision can name."""
+REST_MARGIN: Final = 0.1
+"""How far above the threshold the rest of a negated text must be."""
 
 
 class SemanticRouter:
     """Finds the route for a text, and caches decisions. Thread-safe.
 
     routes: phrases by name; see `update`. embedder: "lexical" (the default: words and parts of
-    words, no meaning), "wordllama" (with coordq[semantic]), an object, or a function of a list of
+    words, no meaning), "semantic" (with coordq[semantic]), an object, or a function of a list of
     texts. threshold: the similarity that a route needs; by default that of the embedder. fallback:
     the route for texts that are similar to none; it need not be in `routes`. caching: how decisions
     are cached; `RouteCacheOptions(size=0)` for not at all.
@@ -98,7 +102,7 @@ class SemanticRouter:
     def route(
         self, text: str, *, top: int = 1, among: Collection[str] | None = None, fresh: bool = False
     ) -> RouteDecision:
-        """Find the route for a text.
+        """Find the route for a text. What it says is not wanted ("do not refund it") is not routed.
 
         top: the most routes to name, 1 to 16. among: consider only these routes. fresh: make a new
         decision. With `among` or `fresh` the cache is not used.
@@ -108,12 +112,9 @@ class SemanticRouter:
         check_text(text)
         check_top(top)
         only = None if among is None else frozenset(among)
-        if fresh or only is not None:
-            vector = self._embed_one(text)
-            with self._lock:
-                found = self._decide(text, vector, only)
-        else:
-            found = self._from_cache(text) or self._from_similar(text, self._embed_one(text))
+        use_cache = not fresh and only is None
+        found = self._from_cache(text) if use_cache else None
+        found = found or self._from_vectors(text, only, use_cache=use_cache)
         return found if len(found.routes) <= top else replace(found, routes=found.routes[:top])
 
     def report(self) -> RouteCacheStats:
@@ -127,19 +128,57 @@ class SemanticRouter:
         with self._lock:
             return self._cache.same(text)
 
-    def _from_similar(self, text: str, vector: Matrix) -> RouteDecision:
+    def _from_vectors(
+        self, text: str, among: frozenset[str] | None, *, use_cache: bool
+    ) -> RouteDecision:
+        negated = split_negated(text)
+        parts = [text] if negated is None else filter(None, [negated.unwanted, negated.rest])
+        vectors = self._embed(list(parts))
+        # A zero vector is similar to nothing: a negated text shares its decision with no other.
+        cached_as = vectors[0] if negated is None else vectors[0] * 0
+
         def decide() -> RouteDecision:
-            decision = self._decide(text, vector)
-            self._cache.keep(text, vector, decision)
+            if negated is None:
+                found = self._nearest(vectors[0], among)
+            else:
+                found = self._nearest_wanted(negated, vectors, among)
+            decision = self._decide(text, found, among)
+            if use_cache:
+                self._cache.keep(text, cached_as, decision)
             return decision
 
         with self._lock:
-            return self._cache.like(text, vector, decide) or decide()
+            similar = self._cache.like(text, cached_as, decide) if use_cache else None
+            return similar or decide()
+
+    def _nearest(self, vector: Matrix, among: frozenset[str] | None) -> list[RouteCandidate]:
+        return [self._candidate(*one) for one in self._index.nearest(vector, TOP_MAX, among)]
+
+    def _nearest_wanted(
+        self, text: NegatedText, vectors: Matrix, among: frozenset[str] | None
+    ) -> list[RouteCandidate]:
+        """The candidates for a negated text. vectors: of its unwanted part, and of any rest."""
+        unwanted = self._nearest(vectors[0], among)
+        if text.rest and unwanted:
+            scores = {one.route: one.score for one in unwanted}
+            wanted = [
+                replace(one, negated=scores.get(one.route, -1) >= one.score)
+                for one in self._nearest(vectors[1], among)
+            ]
+            best, refused = wanted[0], unwanted[0]
+            other_subject = best.route != refused.route and best.score > refused.score
+            is_clear = best.near and best.score >= best.threshold + REST_MARGIN
+            if is_clear and (text.rest_asks or other_subject):
+                return wanted
+        # The nearest route may be meant for such texts: "do not send me mail".
+        return [
+            replace(one, negated=one.phrase != unwanted[0].phrase or not split_negated(one.phrase))
+            for one in unwanted
+        ]
 
     def _decide(
-        self, text: str, vector: Matrix, among: frozenset[str] | None = None
+        self, text: str, found: list[RouteCandidate], among: frozenset[str] | None
     ) -> RouteDecision:
-        found = [self._candidate(*one) for one in self._index.nearest(vector, TOP_MAX, among)]
         own = self._phrases.get(folded(text).strip(), ())
         matches = sorted(name for name in own if among is None or name in among)
         candidates = self._phrases_first(matches, text, found)[:TOP_MAX]
@@ -167,10 +206,6 @@ class SemanticRouter:
         own = self._routes[name].threshold
         return RouteCandidate(name, score, phrase, self.threshold if own is None else own)
 
-    def _embed_one(self, text: str) -> Matrix:
-        vector: Matrix = self._embed([text])[0]
-        return vector
-
     def _embed(self, texts: list[str]) -> Matrix:
         """Embed texts; all vectors of a router have the same length."""
         matrix = embedded(self.embedder, texts, self._dimensions)
@@ -183,8 +218,7 @@ class SemanticRouter:
         """Replace the routes. Texts are embedded first, so a failure changes nothing."""
         new = [route for name, route in wanted.items() if self._routes.get(name) != route]
         gone = [name for name in self._routes if name not in wanted]
-        phrases = [phrase for route in new for phrase in route.texts]
-        vectors: Any = self._embed(phrases) if phrases else ()
+        vectors = self._embed_routes(new)
         matches = _by_phrase(wanted)
         with self._lock:
             self.version = version
@@ -192,14 +226,24 @@ class SemanticRouter:
                 return False
             for name in gone:
                 self._index.drop(name)
-            at = 0
             for route in new:
-                end = at + len(route.texts)
-                self._index.put(route.name, route.texts, vectors[at:end])
-                at = end
+                self._index.put(route.name, route.texts, *vectors[route.name])
             self._routes, self._phrases = dict(wanted), matches
             self._cache.clear()
             return True
+
+    def _embed_routes(self, routes: list[Route]) -> dict[str, tuple[Matrix, Matrix | None]]:
+        """The vectors of each route's phrases; with the sentence encoder also its centroid."""
+        phrases = [phrase for route in routes for phrase in route.texts]
+        rest: Any = self._embed(phrases) if phrases else ()
+        vectors = {}
+        for route in routes:
+            own, rest = rest[: len(route.texts)], rest[len(route.texts) :]
+            center = None
+            if isinstance(self.embedder, SentenceEncoder):
+                center = centroid(own, self._embed([" ".join(words(route.name))])[0])
+            vectors[route.name] = own, center
+        return vectors
 
 
 def _by_phrase(routes: Mapping[str, Route]) -> dict[str, list[str]]:

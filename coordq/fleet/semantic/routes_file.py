@@ -1,6 +1,6 @@
 """Reads a file with routes for topics, tasks, or agents outside of workers.
 
-    embedder: lexical           # or wordllama; all keys but `routes` are optional
+    embedder: lexical           # or semantic; all keys but `routes` are optional
     threshold: 0.25
     fallback: desk
     routes:

@@ -57,6 +57,18 @@ def test_a_message_goes_to_the_most_similar_agent(fleet: Client) -> None:
     assert (message.body, message.priority, message.kind) == ("where?", "critical", "question")
 
 
+def test_a_negated_text_is_sent_to_the_fallback_only(fleet: Client) -> None:
+    """However low the threshold of the call is."""
+    text = "do not refund the charge on my card"
+    with pytest.raises(NoRoute, match="not wanted"):
+        fleet.bus.route(text, 1, threshold=-1)
+
+    routed = fleet.bus.route(text, 1, threshold=-1, top=3, fallback="support")
+
+    assert [one.to for one in routed.sent] == ["support"]
+    assert "not wanted" in routed.explain()[0]
+
+
 def test_the_result_explains_the_choice(fleet: Client) -> None:
     """It names the matching phrase, the threshold and the skipped agents."""
     fleet.breakers.open("agent:ann", reason="drill")

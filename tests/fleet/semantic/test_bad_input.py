@@ -90,7 +90,7 @@ FILES: list[tuple[str, str, str]] = [
     ("a.yaml", "routes: {a: [1]}", "is not text"),
     ("a.yaml", "routes: {a: [b]}\nthreshold: high", "from -1 to 1"),
     ("a.yaml", "routes: {a: [b]}\nfallback: '@'", "not allowed"),
-    ("a.yaml", "routes: {a: [b]}\nembedder: bert", "lexical or wordllama"),
+    ("a.yaml", "routes: {a: [b]}\nembedder: bert", "lexical or semantic"),
     ("a.yaml", "routes: !!python/object:os.system {}", "line 1: the tag"),
 ]
 

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.routing_data import (
+    development_set,
     each_wording,
     evaluate_cache,
     held_out,
@@ -28,8 +29,8 @@ from coordq.fleet.semantic.evaluation_set import (
     unknown,
 )
 from coordq.fleet.semantic.router import SemanticRouter
-from coordq.similarity.embedder import available
 from coordq.similarity.tokenizer import folded
+from tests.models import encoder
 
 
 def test_the_tuning_set_has_375_texts() -> None:
@@ -91,22 +92,30 @@ def test_paraphrases_are_counted_separately(tmp_path: Path) -> None:
     )
 
 
-@pytest.mark.parametrize("embedder", available())
-def test_embedders_reach_their_documented_accuracy(embedder: str) -> None:
-    """With some tolerance for other releases of the model."""
+def test_the_lexical_embedder_reaches_its_documented_accuracy() -> None:
+    """It finds texts that have the words of their route."""
     labelled = tuning_set()
-    evaluation = evaluate_router(
-        SemanticRouter(labelled.file.routes, embedder=embedder), labelled.texts
-    )
+    router = SemanticRouter(labelled.file.routes)
+    evaluation = evaluate_router(router, labelled.texts)
 
-    least = {"lexical": 0.70, "wordllama": 0.80}[embedder]
-    assert evaluation.accuracy > least
+    assert evaluation.accuracy > 0.70
     assert evaluation.right + len(evaluation.misses) == evaluation.texts == 375
     assert evaluation.wrong <= evaluation.taken
     assert evaluation.by_kind[HARD] < 0.5, "they would not be hard"
-    held = held_out()
-    unseen = evaluate_router(SemanticRouter(held.file.routes, embedder=embedder), held.texts)
-    assert unseen.accuracy > {"lexical": 0.28, "wordllama": 0.48}[embedder]
+    assert evaluate_router(router, development_set().texts).accuracy > 0.35
+
+
+@pytest.mark.slow
+def test_routing_by_meaning_is_right_most_of_the_time_or_abstains() -> None:
+    """On every second development text: a test of the held-out ones would tune by them."""
+    labelled = development_set()
+    router = SemanticRouter(labelled.file.routes, embedder=encoder())
+
+    evaluation = evaluate_router(router, labelled.texts[::2])
+
+    assert evaluation.accuracy > 0.8
+    assert evaluation.by_kind[UNMATCHED] > 0.85
+    assert evaluation.false_rate < 0.15
 
 
 def test_an_evaluation_lists_wrong_routes(tmp_path: Path) -> None:

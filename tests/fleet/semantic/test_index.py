@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordq.fleet.semantic.index import Index
+from coordq.fleet.semantic.index import Index, centroid
 from coordq.similarity.lexical import LexicalEmbedder
 from coordq.similarity.vector_matrix import VectorMatrix, whole
 
@@ -24,11 +24,17 @@ changes = st.lists(st.tuples(names, st.none() | phrases), max_size=30)
 vectors = st.lists(st.floats(-1e6, 1e6, width=32), min_size=8, max_size=8).filter(any)
 
 
+def put(index: Index, name: str, said: list[str]) -> None:
+    """Adds a route; half of them have a centroid."""
+    rows = LEXICAL.embed(said)
+    index.put(name, said, rows, centroid(rows, rows[0]) if name < "e" else None)
+
+
 def index_of(held: dict[str, list[str]], order: Any = sorted) -> Index:
     """An index with these routes."""
     index = Index()
     for name in order(held):
-        index.put(name, held[name], LEXICAL.embed(held[name]))
+        put(index, name, held[name])
     return index
 
 
@@ -44,7 +50,7 @@ def test_results_do_not_depend_on_the_history(
             index.drop(name)
             held.pop(name, None)
         else:
-            index.put(name, said, LEXICAL.embed(said))
+            put(index, name, said)
             held[name] = said
     vector = LEXICAL.embed([asked])[0]
 
@@ -54,6 +60,15 @@ def test_results_do_not_depend_on_the_history(
     assert found == index_of(held, lambda of: sorted(of, reverse=True)).nearest(vector, most)
     assert len(found) == min(most, len(held))
     assert found == sorted(found, key=lambda one: (-one[0], one[1]))
+
+
+def test_a_route_of_many_subjects_is_found_by_each() -> None:
+    """Although its centroid is far from all; a name without their meaning does not count."""
+    axes, index = np.eye(51, dtype=np.float32), Index()
+    index.put("ann", [str(n) for n in range(50)], axes[:50], centroid(axes[:50], axes[50]))
+
+    assert index.nearest(axes[7], 1) == [(0.8, "ann", "7")]
+    assert index.nearest(axes[50], 1)[0][0] == 0
 
 
 @given(vectors, vectors)

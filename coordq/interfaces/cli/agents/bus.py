@@ -51,7 +51,7 @@ _route_options = option_group(
     option("--top N", "Send to N agents at most. Default: 1.", type=int),
     option("--threshold SCORE", "Minimum similarity.", type=float),
     option("--fallback NAME", "Agent or topic if no agent matches."),
-    option("--embedder NAME", "lexical (the default) or wordllama."),
+    option("--embedder NAME", "lexical (the default) or semantic."),
 )
 
 

@@ -32,7 +32,7 @@ _EXAMPLES: Final = """\b
 Examples:
   coordq route "I was charged twice"                    # the agent with matching interests
   coordq route "I was charged twice" --explain --top 3
-  coordq route "bake bread" --routes routes.yaml --embedder wordllama
+  coordq route "bake bread" --routes routes.yaml --embedder semantic
   coordq route test labelled.yaml --min-accuracy 0.8    # measure the accuracy
   coordq route calibrate labelled.yaml --false-rate 0.01
 """
@@ -68,7 +68,7 @@ _FILE: Final = click.Path(path_type=Path)
 _router_options = option_group(
     option("--routes FILE", "Use the routes in this file.", type=_FILE),
     option("--agents", "With --routes: use the registered agents, too.", is_flag=True),
-    option("--embedder NAME", "lexical (the default) or wordllama."),
+    option("--embedder NAME", "lexical (the default) or semantic."),
     option("--threshold SCORE", "Minimum similarity.", type=float),
     option("--fallback NAME", "The route if no other matches."),
 )
