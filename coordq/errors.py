@@ -97,6 +97,10 @@ class CrossShardDependency(InvalidInput):
     """A task depends on one of another shard. Put both into one flow. Facts: ids."""
 
 
+class SpawnKeyReused(InvalidInput):
+    """A key of `ctx.spawn` was repeated with other arguments. Use another key. Facts: key, id."""
+
+
 class InvalidTopic(InvalidInput):
     """A topic, pattern or channel has an invalid name. Correct it."""
 

@@ -163,6 +163,21 @@ def checkpoint(root: str, task_id: str) -> str:
     return f"{root}checkpoint:{task_id}"
 
 
+def spawned(root: str, task_id: str) -> str:
+    """The key and id of each task that a task has spawned: HASH, see lua/lib/spawn.lua."""
+    return f"{root}spawned:{task_id}"
+
+
+def needs(root: str, task_id: str) -> str:
+    """Tasks whose records are kept for a task: LIST, see lua/lib/retention.lua."""
+    return f"{root}needs:{task_id}"
+
+
+def needed_by(root: str, task_id: str) -> str:
+    """Tasks for which the record of a task is kept: ZSET, see lua/lib/retention.lua."""
+    return f"{root}needed-by:{task_id}"
+
+
 def children(root: str, task_id: str) -> str:
     """Edges from a task, or from a flow to its first tasks: LIST, see lua/lib/edge_rules.lua."""
     return f"{root}children:{task_id}"

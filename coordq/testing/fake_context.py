@@ -17,6 +17,7 @@ from coordq.work.handlers.control_exceptions import Suspended
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.handler import Handler
 from coordq.work.handlers.wait_state import SavedState
+from coordq.work.spawn import digest_of, key_reused
 from coordq.work.spec import TaskSpec
 
 T = TypeVar("T")
@@ -120,6 +121,7 @@ class _Recorder:
 
     def __init__(self, results: Mapping[str, Any]) -> None:
         self._results = results
+        self._digests: dict[str, str] = {}
         self._results_by_id: dict[str, Any] = dict(results)
         self.reports: list[Progress] = []
         self.logs: list[str] = []
@@ -138,13 +140,20 @@ class _Recorder:
         name, args = child.task, dict(child.args or {})
         if not isinstance(name, str):
             name, args, _ = name.flow_item(args)
-        self.spawned.append((name, args))
         task_id, results = child_id(claim.id, child.key), self._results
+        if task_id not in self._digests:
+            self._digests[task_id] = digest_of(child)
+            self.spawned.append((name, args))
+        elif self._digests[task_id] != digest_of(child):
+            raise key_reused(child, task_id)
         self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
         return task_id
 
     async def add_tasks(self, claim: Any, steps: Sequence[Any], edges: Sequence[Any], /) -> None:
         raise NoDurableContext("A FakeContext has no flow: use a worker.", what="add_tasks")
+
+    async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
+        """Do nothing: the given results never expire."""
 
     async def get_outcomes(self, ids: Sequence[str], /) -> dict[str, tuple[str, ParentOutcome]]:
         return {one: (one, _outcome(self._results_by_id.get(one, _NOT_GIVEN))) for one in ids}

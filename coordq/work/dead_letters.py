@@ -41,6 +41,14 @@ def requeue_with_flows(
     return Call("work/requeue_tasks", shard_of(ids[0]), (letters, *ids), read)
 
 
-def delete_tasks(ids: Sequence[str]) -> Call[int]:
-    """Delete up to 500 ended tasks of one shard. The reply is how many were deleted."""
-    return Call("work/delete_tasks", shard_of(ids[0]), tuple(ids), int)
+def delete_tasks(ids: Sequence[str]) -> Call[tuple[int, dict[str, str]]]:
+    """Delete up to 500 ended tasks of one shard.
+
+    The reply is how many were deleted, and for each id that is kept what needs it, in words.
+    """
+
+    def read(reply: Any) -> tuple[int, dict[str, str]]:
+        words = [word.decode(errors="replace") for word in reply[1]]
+        return reply[0], dict(zip(words[::2], words[1::2], strict=True))
+
+    return Call("work/delete_tasks", shard_of(ids[0]), tuple(ids), read)

@@ -4,7 +4,8 @@ flow/add_tasks: adds tasks and edges to a running flow, from one of its tasks or
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  flow      its id; "" for tasks without a flow that wait for others
-ARGV[2]  member    "id|fence": the claim of the task that adds them; "" from outside
+ARGV[2]  member    "id|fence": the claim of the task that adds them; "" from outside; for ctx.spawn a request of
+                   lib/spawn, and then the replies of work/spawn are possible too
 ARGV[3]  force     "!" also while the fleet is read-only, else ""; a running task is not asked
 ARGV[4]  mailbox   "" or who is told of the end of each of these tasks, see work/notify_on_completion
 ARGV[5]  staged    "" or the id under which flow/stage_page has staged all steps
@@ -39,6 +40,7 @@ A parent that has ended counts at once. Only waiting tasks can be given a parent
 --- @include lib/finalize_task
 --- @include lib/read_only
 --- @include lib/add_flow_tasks
+--- @include lib/spawn
 local ENDED = 'sfc'
 local flow, mailbox, staged = ARGV[1], ARGV[4], ARGV[5]
 local flow_key = KEYS[1] .. 'flow:' .. flow
@@ -56,7 +58,7 @@ local function find_refusal()
     if facts[3] and ARGV[2] == '' then return { 'ended', facts[3] } end
   end
   if ARGV[2] == '' then return ARGV[3] == '' and read_only_error() or nil end
-  if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[2]) then return { 'stale' } end
+  if not redis.call('ZSCORE', KEYS[1] .. 'lease', string.match(ARGV[2], '^%S+')) then return { 'stale' } end
   return nil
 end
 
@@ -95,7 +97,7 @@ local function new_edges(edges)
   for _, edge in ipairs(edges) do
     local parent, child = load_once(edge.parent), load_once(edge.child)
     local made = edge.n ~= '?' and child -- with its child, by an earlier call
-    if not parent and not is_new[edge.parent] then return nil, { 'unknown', edge.parent } end
+    if not made and not parent and not is_new[edge.parent] then return nil, { 'unknown', edge.parent } end
     if not child and not is_new[edge.child] then return nil, { 'unknown', edge.child } end
     if not made and child and not is_new[edge.parent] then
       for _, text in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. edge.parent, 0, -1)) do
@@ -299,6 +301,14 @@ local function merge_staged(joins)
   return { { id = flow, ended = 's', flow = flow, edges_done = started } }, amount
 end
 
+-- Outside a flow nothing else keeps the records of the tasks that a task depends on.
+local function keep_parents(edges)
+  for _, edge in ipairs(edges) do
+    local child = load_record(edge.child)
+    if child and not string.find(ENDED, child.state, 1, true) then get_retention().need(child, edge.parent, false) end
+  end
+end
+
 local function add_all()
   if staged ~= '' and redis.call('HEXISTS', flow_key, 'g:' .. staged) == 1 then return { 'ok' } end
   local refused = find_refusal()
@@ -340,8 +350,10 @@ local function add_all()
   local at_once = write_edges(edges)
   if not is_retrying then get_flows().add_tasks(flow, roots_added, at_once) end
   if #roots > 0 and not is_retrying then get_flows().propagate(roots) end
-  flush_changes()
+  if flow == '' then keep_parents(edges) end
   return { 'ok' }
 end
 
-return add_all()
+local answer = string.find(ARGV[2], ' ', 1, true) and spawn_child(ARGV[2], add_all) or add_all()
+flush_changes()
+return answer

@@ -11,6 +11,8 @@ Returns  {"more"}   the call should be repeated
          {"state", state}  it is running: nothing was changed
 ]]
 --- @include lib/delete_flow
+-- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
+redis.call('PERSIST', KEYS[1] .. 'lease')
 local answer = delete_flow_page(ARGV[1], tonumber(ARGV[2]))
 if answer == 'more' or answer == 'done' then return { answer } end
 return { 'state', answer }

@@ -1,5 +1,5 @@
 --[[
-lib/cancel: cancels a task at once, or asks its worker to stop it.
+lib/cancel: cancels a task at once, or asks its worker to stop it; lib/retention cancels what it has spawned.
 ]]
 local function request_cancel(task, reason)
   local member = task.id .. '|' .. task.fence
@@ -17,6 +17,7 @@ local function cancel_task(task, reason)
       task.flags = (task.flags == '-' and '' or task.flags) .. 'x'
       redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
       add_event(task.id, 'cancelling', task, reason)
+      if string.find(task.flags, 'd', 1, true) then get_retention().cancel_children(task) end
     end
     request_cancel(task, reason)
     return { 'requested', task.worker }

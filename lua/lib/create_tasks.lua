@@ -2,7 +2,7 @@
 lib/create_tasks: creates tasks from requests.
 
 Shared by work/enqueue, work/enqueue_shedding and work/fire_schedule, whose headers describe arguments and results.
-`requests_at` is the position of on_full, after which the groups follow. Only work/enqueue_shedding defines `make_room`.
+`requests_at` is the position of on_full, after which the groups follow. `make_room` is nil, or from lib/shed.
 ]]
 local ARGS_INLINE_MAX = 2048
 local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_slots

@@ -1,6 +1,15 @@
 --[[
 lib/delete_flow: deletes a flow with all its tasks, a page a call.
+
+A task that something outside the flow needs goes later, see lib/retention.
 ]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
 -- limit: how many tasks to delete. Returns "more", "done" (also when there is no such flow), or the state
 -- that does not allow it; and how many tasks were deleted.
 local function delete_flow_page(flow, limit)
@@ -8,16 +17,11 @@ local function delete_flow_page(flow, limit)
   local state = redis.call('HGET', key, 'state')
   if state == 'running' or state == 'retrying' then return state, 0 end
   local ids = redis.call('LRANGE', key .. ':ids', -limit, -1)
-  for _, id in ipairs(ids) do
-    redis.call('ZREM', KEYS[1] .. 'dead', id)
-    redis.call('ZREM', KEYS[1] .. 'due', 'y' .. id)
-    redis.call('UNLINK', KEYS[1] .. 't:' .. id, KEYS[1] .. 'p:' .. id, KEYS[1] .. 'log:' .. id,
-      KEYS[1] .. 'progress:' .. id,
-      KEYS[1] .. 'children:' .. id, KEYS[1] .. 'pending-parents:' .. id, KEYS[1] .. 'checkpoint:' .. id)
-  end
+  -- from now on it needs its tasks no more, and starting or retrying it is refused
+  if state then redis.call('HSET', key, 'state', 'swept') end
+  for _, id in ipairs(ids) do get_retention().delete(id, { left_flow = true }) end
+  flush_changes()
   if state and #ids == limit then
-    -- starting or retrying it is refused from now on
-    redis.call('HSET', key, 'state', 'swept')
     redis.call('LTRIM', key .. ':ids', 0, -limit - 1)
     return 'more', #ids
   end

@@ -3,11 +3,13 @@ lib/finalize_task: ends a task, and cleans up what belongs to it.
 
 Records of succeeded and cancelled tasks live for their result TTL (option t, in seconds, 600 by default; at
 least 5, so that a finish that is repeated after a lost reply is recognised). Dead letters stay until they are
-requeued, purged or replaced by DEAD_MAX younger ones. The unique key is released if it is still this task's.
+requeued, purged or replaced by DEAD_MAX younger ones. Both stay longer while they are needed, see lib/retention.
+The unique key is released if it is still this task's.
 Clients that wait for the task find its record in their mailbox, and its schedule stores how it ended.
 ]]
 --- @include lib/checkpoints
 --- @include lib/limit_slots
+--- @include lib/retention
 local MAILBOX_TTL_MS = 60000
 local ended_ids = {}
 local ended_tasks = {} -- with children or a flow, see lib/propagate_completion
@@ -50,10 +52,7 @@ local function add_dead_letter(task, text)
   local excess = redis.call('ZCARD', KEYS[1] .. 'dead') - DEAD_MAX
   if excess <= 0 then return end
   local oldest = redis.call('ZPOPMIN', KEYS[1] .. 'dead', math.min(excess, 100))
-  for i = 1, #oldest, 2 do
-    redis.call('UNLINK', KEYS[1] .. 't:' .. oldest[i], KEYS[1] .. 'p:' .. oldest[i],
-      KEYS[1] .. 'checkpoint:' .. oldest[i])
-  end
+  for i = 1, #oldest, 2 do get_retention().delete(oldest[i]) end
 end
 
 -- Makes a dead letter of a task whose record cannot be read, and leaves the record as it is. queue, name: known only
@@ -66,21 +65,6 @@ local function add_unreadable_dead_letter(id, queue, name)
     change_counter(queue, 'failed', 1)
   end
   add_event(id, 'failed', { version = 0, fence = '0', queue = queue or '-', name = name or '-' }, 'unrecognized-data')
-end
-
--- in_flow: tasks of a flow stay until the flow has ended, because others may need their results.
-local function keep_ended_record(task, text, in_flow)
-  ended_ids[#ended_ids + 1] = task.id
-  if in_flow then
-    redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
-    return
-  end
-  local ttl_s = math.max(5, tonumber(option(task, 't') or '600'))
-  redis.call('SET', KEYS[1] .. 't:' .. task.id, text, 'EX', ttl_s)
-  if string.sub(task.text, task.args_start, task.args_start) == '@' then
-    redis.call('EXPIRE', KEYS[1] .. 'p:' .. task.id, ttl_s)
-  end
-  if has_checkpoint(task) then redis.call('EXPIRE', KEYS[1] .. 'checkpoint:' .. task.id, ttl_s) end
 end
 
 -- Whether children or a flow have to be told of the task's end.
@@ -107,7 +91,19 @@ local function end_task(task, state, outcome, detail)
   local text = format_record(task, outcome)
   if not plain then clean_up_options(task) end
   local in_flow = not plain and string.find(task.flags, 'z', 1, true) and option(task, 'f')
-  if state == 'f' then add_dead_letter(task, text) else keep_ended_record(task, text, in_flow) end
+  local linked = task.flags ~= '-' and string.find(task.flags, '[rdp]')
+  if state ~= 'f' then ended_ids[#ended_ids + 1] = task.id end
+  if state == 'f' then
+    add_dead_letter(task, text)
+  elseif in_flow or linked then
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, text)
+  else
+    write_expiring_record(task, text, result_ttl_ms(task))
+  end
+  if linked and string.find(task.flags, '[dp]') then
+    if state == 'c' then get_retention().cancel_children(task) end
+    get_retention().review(task.id)
+  end
   if task.mailbox ~= '-' then notify_mailboxes(task, text) end
   local what = state == 's' and 'succeeded' or state == 'f' and 'failed' or 'cancelled'
   change_counter(task.queue, what, 1)
@@ -156,4 +152,5 @@ local function write_ended_list()
   redis.pcall('LTRIM', KEYS[1] .. 'ended', 0, ENDED_MAX - 1)
   ended_ids = {}
 end
+--- @include lib/cancel
 --- @include lib/propagate_completion

@@ -11,6 +11,7 @@ Members of ZSET due, scored in milliseconds:
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
   r<flow>   a flow goes on after the requeue of a step, see lib/retry_flow
+  s<id>     tasks that it spawned or needed are cancelled or released, or it expires, see lib/retention
 
 Every claim handles up to 100 of them, and the supervisor does the same when nobody claims. Returns when the
 next one is due, or nil, and how many were handled.
@@ -97,6 +98,8 @@ local function run_due()
       cancel_unneeded(id, function(other_id) seen[other_id] = true end)
     elseif kind == 'r' then
       retried[#retried + 1] = id
+    elseif kind == 's' then
+      get_retention().review(id)
     elseif kind == 'e' then
       resumed = resumed or {}
       resumed[#resumed + 1] = get_flows().resume(id, task)
@@ -110,7 +113,8 @@ local function run_due()
       add_unreadable_dead_letter(id)
     end
   end
-  if resumed then get_flows().propagate(resumed) else propagate_completions() end
+  if resumed then get_flows().propagate(resumed) end
+  propagate_completions()
   for _, flow in ipairs(retried) do get_flows().continue_retry(flow) end
   return #members
 end

@@ -90,6 +90,7 @@ local function make_flows()
     local status = parent.is_handled and 't' or parent.is_passed_on and 'p' or '-'
     redis.call('HSET', KEYS[1] .. 'edge-progress', parent.id, parent.edges_done .. ' ' .. status)
     redis.call('ZADD', KEYS[1] .. 'due', now, 'e' .. parent.id)
+    if parent.task then get_retention().review(parent.id) end
     if parent.task then wake_workers(parent.task.queue, ready_list_of(parent.task), 1) end
   end
 
@@ -98,6 +99,7 @@ local function make_flows()
     if parent.resumed then redis.call('HDEL', KEYS[1] .. 'edge-progress', parent.id) end
     local task = parent.task
     if not task then return end
+    if parent.resumed then get_retention().review(task.id) end
     if parent.failed then
       if not parent.is_handled and not parent.is_passed_on then count_for_flow(parent.flow, 'unhandled', 1) end
       if parent.is_handled and parent.ended == 'f' then count_for_flow(parent.flow, 'handled', 1) end
@@ -345,6 +347,10 @@ end
 -- Propagates the end of all tasks that this call has ended.
 local function propagate_completions()
   if #ended_tasks > 0 then get_flows().propagate() end
+  while retention_module and retention_module.pending do
+    retention_module.run(cancel_task)
+    if #ended_tasks > 0 then get_flows().propagate() end
+  end
 end
 
 -- To be called last by every script that may end tasks.

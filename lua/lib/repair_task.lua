@@ -29,7 +29,7 @@ local function repair_scheduled(task)
 end
 
 local function repair_failed(task)
-  if zset_has('dead', task.id) then return end
+  if zset_has('dead', task.id) or string.find(task.flags, 'p', 1, true) then return end
   report_problem(task.id, task, 'a dead letter that was not listed', 'listed', function()
     redis.call('ZADD', KEYS[1] .. 'dead', task.since, task.id)
   end)

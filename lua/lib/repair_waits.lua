@@ -146,6 +146,12 @@ local function repair_leftover(kind, what)
   end
 end
 
+local function repair_needs(id)
+  if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or zset_has('due', 's' .. id) then return end
+  if redis.call('EXISTS', KEYS[1] .. 'needs:' .. id) == 0 then return end
+  report_problem(id, nil, 'tasks were kept for a missing task', 'released', function() get_retention().review(id) end)
+end
+
 -- subject: "<id> <signal>".
 local function repair_signal_waiter(subject)
   local id, name = string.match(subject, '^([^ ]+) (.*)$')

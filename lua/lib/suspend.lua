@@ -51,6 +51,12 @@ local function make_waits()
     return read_wait(redis.call('HGET', KEYS[1] .. 'checkpoint:' .. task.id, 'wait') or '')
   end
 
+  -- The edge is overwritten and not taken out, because lib/propagate_completion may be in the middle of the list.
+  function waits.remove_edge(parent, edge)
+    local at = redis.call('LPOS', KEYS[1] .. 'children:' .. parent, edge, 'RANK', -1)
+    if at then redis.call('LSET', KEYS[1] .. 'children:' .. parent, at, NO_EDGE) end
+  end
+
   -- Removes all that would resume the task.
   function waits.remove(task)
     local wait = waits.get(task)
@@ -58,11 +64,7 @@ local function make_waits()
     if not option(task, 'f') then redis.call('ZREM', KEYS[1] .. 'waiting', task.id) end
     if wait and wait.kind == 'signal' then redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. wait.name, task.id) end
     if wait and wait.kind == 'tasks' and redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'open') == 1 then
-      for _, id in ipairs(wait.ids) do
-        -- overwritten and not removed, because lib/propagate_completion may be in the middle of the list
-        local at = redis.call('LPOS', KEYS[1] .. 'children:' .. id, task.id .. 'aw', 'RANK', -1)
-        if at then redis.call('LSET', KEYS[1] .. 'children:' .. id, at, NO_EDGE) end
-      end
+      for _, id in ipairs(wait.ids) do waits.remove_edge(id, task.id .. 'aw') end
     end
     if has_checkpoint(task) then redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'wait', 'until') end
   end

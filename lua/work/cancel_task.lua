@@ -1,5 +1,5 @@
 --[[
-work/cancel_task: cancels a task, or asks its worker to stop it.
+work/cancel_task: cancels a task with its descendants, or asks its worker to stop it.
 
 KEYS[1]  root      prefix of every key of the shard
 
@@ -11,6 +11,7 @@ Returns  {"cancelled"}          it was not running, and has ended
          {"ended", state}       it had ended already: nothing was changed
          {"missing"}
          {"foreign"}            its record was not written by coordq
+         The first two end with "more" when descendants are left, which work/promote_due and every claim cancel.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -29,4 +30,5 @@ if not task then return { redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 and '
 if string.find('sfc', task.state, 1, true) then return { 'ended', task.state } end
 local answer = cancel_task(task, ARGV[2])
 flush_changes()
+if retention_module and retention_module.cancels_left then answer[#answer + 1] = 'more' end
 return answer

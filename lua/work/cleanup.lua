@@ -11,7 +11,7 @@ ARGV[5]  queues_at cursor of the queues to continue at, 0 to begin
 ARGV[6]  limit     how many dead letters, ended tasks and queues to look at, 1 to 1000
 
 Returns  {dead, events, ended, lists, ended_at, queues_at}
-         dead      dead letters deleted; if as many as the limit, there may be more
+         dead      dead letters deleted, now or when they are no longer needed; if as many as the limit, there may be more
          events    stream entries deleted
          ended     ended tasks removed from the list because their records have expired
          lists     empty ready lists removed from the index
@@ -19,6 +19,12 @@ Returns  {dead, events, ended, lists, ended_at, queues_at}
 ]]
 --- @include lib/clock
 --- @include lib/epoch
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local limit = tonumber(ARGV[6])
@@ -29,12 +35,8 @@ local function delete_old_dead_letters(age_ms)
   if age_ms == 0 then return 0 end
   local before = string.format('%.0f', now - age_ms)
   local ids = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'dead', '-inf', before, 'LIMIT', 0, limit)
-  for _, id in ipairs(ids) do
-    redis.call('ZREM', KEYS[1] .. 'dead', id)
-    redis.call('UNLINK', KEYS[1] .. 't:' .. id, KEYS[1] .. 'p:' .. id, KEYS[1] .. 'log:' .. id,
-      KEYS[1] .. 'progress:' .. id,
-      KEYS[1] .. 'checkpoint:' .. id, KEYS[1] .. 'children:' .. id, KEYS[1] .. 'pending-parents:' .. id)
-  end
+  for _, id in ipairs(ids) do get_retention().delete(id) end
+  flush_changes()
   return #ids
 end
 

@@ -47,7 +47,7 @@ local function requeue(task)
   end
   if has_checkpoint(task) then clear_failed_waits(task) end
   task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
-  local flags = string.gsub(task.flags, '[^smnvzy]', '')
+  local flags = string.gsub(task.flags, '[^rdsmnvzy]', '')
   task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'
   task.flags = flags == '' and '-' or flags
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))

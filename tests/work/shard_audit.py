@@ -127,6 +127,9 @@ def _due(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
             assert redis("HEXISTS", f"{root}edge-progress", member[1:]), f"{member} has more edges"
         elif not is_id(member) and member[0] == "r":
             assert redis("HEXISTS", f"{root}flow:{member[1:]}", "partial"), f"{member} is retried"
+        elif member[0] == "s":
+            owners = [f"{root}{kind}:{member[1:]}" for kind in ("t", "needs", "flow")]
+            assert redis("EXISTS", *owners), f"{member} has something to review"
         elif not is_id(member):
             assert member[1:] in tasks, f"the task of {member} exists"
             assert tasks[member[1:]].state not in TERMINAL, f"the task of {member} has not ended"
@@ -135,7 +138,8 @@ def _due(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
 def _dead(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
     dead = {member.decode() for member in redis("ZRANGE", f"{root}dead", 0, -1)}
     failed = {task.id for task in tasks.values() if task.state is TaskState.FAILED}
-    assert dead == failed, "the dead letters are the failed tasks"
+    purged = {one for one in failed - dead if "p" in _flags(redis, root, one)}
+    assert dead == failed - purged, "the dead letters are the failed tasks that were not purged"
 
 
 def _unique(redis: Redis, root: str, names: list[str], tasks: dict[str, Task]) -> None:
@@ -217,6 +221,12 @@ def _lifetimes(redis: Redis, root: str, tasks: dict[str, Task]) -> None:
             continue  # its children may need the result until the flow is deleted
         if expires and ttl_ms == EXPIRED:
             continue  # it has expired since it was read
+        if expires and (
+            redis("EXISTS", f"{root}needed-by:{task.id}")
+            or redis("ZSCORE", f"{root}due", f"s{task.id}")
+            or redis("HEXISTS", f"{root}edge-progress", task.id)
+        ):
+            expires = False
         assert (ttl_ms > 0) is expires, f"{task.id} is {task.state} and its record has TTL {ttl_ms}"
         if redis("EXISTS", f"{root}p:{task.id}"):
             assert (int(redis("PTTL", f"{root}p:{task.id}")) > 0) is expires, f"p:{task.id}"

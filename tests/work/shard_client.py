@@ -180,7 +180,7 @@ class ShardClient:
 
     def delete(self, *ids: str) -> int:
         """Delete ended tasks."""
-        return self.engine.run(dead_letters.delete_tasks(ids))
+        return self.engine.run(dead_letters.delete_tasks(ids))[0]
 
     def set_queue_options(self, name: str = "default", **settings: int | bool) -> Queue:
         """Change settings of a queue."""

@@ -21,7 +21,7 @@ from coordq.client.result import result_of
 from coordq.client.task_builder import Item, TaskBuilder
 from coordq.engine.async_engine import AsyncEngine
 from coordq.number_validation import whole
-from coordq.work import cancel, claim, enqueue, queries
+from coordq.work import claim, enqueue, queries
 from coordq.work.cancel import Cancellation
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
@@ -224,10 +224,11 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
 
+        What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        return await self._engine.run(cancel.cancel_task(task_id, reason=arguments.reason(reason)))
+        return await self._run(tasks.cancel(task_id, arguments.reason(reason)))
 
     async def retry(self, task_id: str) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.

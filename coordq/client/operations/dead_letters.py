@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from coordq.client.operations import flow_lookup
 from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.client.operations.tasks import by_shard, get_task, list_tasks
 from coordq.errors import Conflict, FlowNotFound, TaskNotFound, UnrecognizedData
+from coordq.wording import pluralize
 from coordq.work import dead_letters, queries
 from coordq.work.flow.status.view import FlowView
 from coordq.work.task import Task, TaskState
@@ -81,10 +82,27 @@ def _advice(flow: FlowView) -> str:
     return f"Steps that its failure stopped follow when the rest of flow {flow.id} has ended."
 
 
-def purge(ids: Sequence[str]) -> Operation[int]:
-    """Deletes ended tasks. Returns their number."""
+def purge(ids: Sequence[str], on_kept: Callable[[str, str], object] | None) -> Operation[int]:
+    """Deletes ended tasks. Returns their number. Without `on_kept`, those kept are logged."""
     done = 0
+    kept: dict[str, str] = {}
     for group in by_shard(ids):
-        deleted: int = yield dead_letters.delete_tasks(group)
-        done += deleted
+        page: tuple[int, dict[str, str]] = yield dead_letters.delete_tasks(group)
+        done += page[0]
+        kept |= page[1]
+    if on_kept:
+        for task_id, holder in kept.items():
+            on_kept(task_id, holder)
+    elif kept:
+        _log.warning("The purge %s.", describe_kept(kept))
     return done
+
+
+def describe_kept(kept: Mapping[str, str]) -> str:
+    """Says how many dead letters a purge has kept, for what, and what becomes of them."""
+    first, *others = dict.fromkeys(kept.values())
+    holders = f"{first} and {len(others)} more" if others else first
+    return (
+        f"kept {pluralize(len(kept), 'dead letter')} for unfinished work ({holders}), "
+        "to be deleted when no longer needed"
+    )

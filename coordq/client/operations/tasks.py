@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from coordq.client import arguments
@@ -15,11 +15,16 @@ from coordq.ids import shard_of
 from coordq.number_validation import whole
 from coordq.work import enqueue as enqueue_calls
 from coordq.work import queries
+from coordq.work.cancel import Cancellation, cancel_with_rest
 from coordq.work.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.options import BatchKey
+from coordq.work.promote import PromoteResult, promote_due
 from coordq.work.task import Task, TaskState
 
 T = TypeVar("T")
+MakeCall = Callable[..., Call[EnqueueResult]]
+"""Makes the call for a request, and takes `on_full`, as `coordq.work.enqueue.enqueue` does."""
+CANCEL_PAGES_MAX: Final = 1000
 BATCH_BYTES: Final = 1024 * 1024
 LIST_ORDER: Final = (
     TaskState.RUNNING,
@@ -98,7 +103,9 @@ def _shared_mode(on_full: str) -> str:
     return "wait" if on_full == "reject" else on_full
 
 
-def wait_for_room(namespace: str, request: TaskRequest) -> Operation[EnqueueResult]:
+def wait_for_room(
+    namespace: str, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
+) -> Operation[EnqueueResult]:
     """Enqueues a task as soon as its full queue has room. Raises QueueFull after its timeout."""
     deadline = monotonic() + request.template.on_full_timeout_s
     shard = shard_of(request.id)
@@ -106,11 +113,11 @@ def wait_for_room(namespace: str, request: TaskRequest) -> Operation[EnqueueResu
     while True:
         left = deadline - monotonic()
         if left <= 0:
-            last: EnqueueResult = yield enqueue_calls.enqueue(request, on_full="reject")
+            last: EnqueueResult = yield make_call(request, on_full="reject")
             return last
         block = min(left, BLOCK_S)
         yield RedisCommand(shard, ("BLPOP", space, blocking(block)), timeout_s=block)
-        result: EnqueueResult = yield enqueue_calls.enqueue(request)
+        result: EnqueueResult = yield make_call(request)
         if not result.no_room:
             return result
 
@@ -126,11 +133,13 @@ def enqueue_when_room(namespace: str, request: TaskRequest) -> Operation[Enqueue
     return result
 
 
-def enqueue(namespace: str, request: TaskRequest) -> Operation[EnqueueResult]:
+def enqueue(
+    namespace: str, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
+) -> Operation[EnqueueResult]:
     """Enqueues one task. Raises QueueFull, DuplicateTask."""
-    result: EnqueueResult = yield enqueue_calls.enqueue(request)
+    result: EnqueueResult = yield make_call(request)
     if result.no_room:
-        result = yield from wait_for_room(namespace, request)
+        result = yield from wait_for_room(namespace, request, make_call)
     enqueue_calls.check_duplicate(request, result)
     return result
 
@@ -204,3 +213,14 @@ def read_logs(namespace: str, task_id: str) -> Operation[list[str]]:
 
 
 # -- change ------------------------------------------------------------------------------------
+
+
+def cancel(task_id: str, reason: str) -> Operation[Cancellation]:
+    """Cancels a task and its descendants. Workers and the leader do what this leaves undone."""
+    first: tuple[Cancellation, bool] = yield cancel_with_rest(task_id, reason=reason)
+    cancellation, more = first
+    for _ in range(CANCEL_PAGES_MAX if more else 0):
+        page: PromoteResult = yield promote_due(shard_of(task_id))
+        if page.due_in_ms != 0:
+            break
+    return cancellation

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import Callable
 
 from coordq.client import arguments
 from coordq.client.operations import dead_letters
@@ -48,8 +49,13 @@ class DeadLettersAPI(APIBase):
         older_than: float = 0,
         everything: bool = False,
         limit: int = 10_000,
+        on_kept: Callable[[str, str], object] | None = None,
     ) -> int:
         """Deletes dead letters. Returns their number.
+
+        One that an unfinished flow or task needs is kept until it is no longer needed. `on_kept` is
+        called with its id and what needs it; by default a warning is logged. One that only a retry
+        of an ended flow or task would need leaves the list now, and its record goes with these.
 
         Selects by ids, by queue, task name and age in seconds, or takes `everything`; at most
         `limit`. Raises InvalidOption without any selection.
@@ -57,7 +63,7 @@ class DeadLettersAPI(APIBase):
         age_ms = int(to_seconds("older_than", older_than) * 1000)
         arguments.chosen(ids, any_filter=bool(queue or name or age_ms), everything=everything)
         chosen = [*ids] or self._find(queue, name, age_ms, limit)
-        return self._run(dead_letters.purge(chosen))
+        return self._run(dead_letters.purge(chosen, on_kept))
 
     def _find(self, queue: str, name: str, older_than_ms: int, limit: int) -> builtins.list[str]:
         return self._run(

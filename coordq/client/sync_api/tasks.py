@@ -22,7 +22,7 @@ from coordq.client.sync_api.progress_poller import ProgressPoller
 from coordq.client.task_builder import Item, TaskBuilder
 from coordq.engine.sync_engine import Engine
 from coordq.number_validation import whole
-from coordq.work import cancel, claim, enqueue, queries
+from coordq.work import claim, enqueue, queries
 from coordq.work.cancel import Cancellation
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
@@ -223,10 +223,11 @@ class TasksAPI(APIBase):
     def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
         """Cancels a waiting task, or asks the worker of a running one to stop it.
 
+        What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        return self._engine.run(cancel.cancel_task(task_id, reason=arguments.reason(reason)))
+        return self._run(tasks.cancel(task_id, arguments.reason(reason)))
 
     def retry(self, task_id: str) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.

@@ -16,13 +16,16 @@ from functools import cached_property
 from typing import Any, Final, NoReturn, TypeVar
 
 from coordq.client.operations import tasks
+from coordq.client.operations.operation import chunks
 from coordq.client.operations.run_operation import run_operation_async
 from coordq.client.task_builder import TaskBuilder
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, StaleClaim
+from coordq.engine.call import Call
+from coordq.errors import CoordqError, StaleClaim, TaskCancelled
 from coordq.ids import child_id
 from coordq.runtime.executor.input_loader import read_records
 from coordq.work import checkpoints
+from coordq.work.enqueue import EnqueueResult, TaskRequest, enqueue
 from coordq.work.flow.plan import Edge, PlannedStep
 from coordq.work.flow.resolve_inputs import resolve_outcomes
 from coordq.work.flow.result_refs import ParentOutcome
@@ -31,19 +34,19 @@ from coordq.work.flow.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import to_seconds
+from coordq.work.spawn import as_spawn, keep_tasks
 
 T = TypeVar("T")
 GrownEdge = tuple[str, Edge]
 """(id of the task that waits, what it waits for)."""
 SPAWNED_TTL_S: Final = 86_400
-"""How long the result of a spawned task without a flow is kept by default. A handler that runs
-again after a wait asks for it again, and makes the task anew if it is gone."""
+"""How long the result of a spawned task without a flow is kept at least, by default."""
 STOPPED_S: Final = 5.0
 """How long a run that is being stopped is kept from going on."""
 
 
 class ContextBackend:
-    """See `ContextBackendProtocol`. stop: called with a claim's member and "lost"."""
+    """See `ContextBackendProtocol`. stop: called with a claim's member and the reason."""
 
     def __init__(
         self, engine: Callable[[], AsyncEngine], *, stop: Callable[[str, str], Any]
@@ -69,22 +72,42 @@ class ContextBackend:
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         """Create a task on the same shard; returns its id, which follows from parent and key."""
-        task_id = child_id(claim.id, child.key)
-        if claim.spec.flow:
-            await self.add_tasks(claim, [_flow_step(claim, child, task_id)], [])
+        try:
+            return await self._spawn(claim, child, child_id(claim.id, child.key))
+        except StaleClaim:
+            await self._lost(claim)
+        except TaskCancelled:
+            await self._lost(claim, "cancelled")
+
+    async def _spawn(self, claim: Any, child: SpawnRequest, task_id: str) -> str:
+        if claim.spec.flow and not child.detached:
+            (call,) = add_tasks(claim.spec.flow, [_flow_step(claim, child, task_id)])
+            await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
         options = {"result_ttl": SPAWNED_TTL_S, **options, "id": task_id}
         if child.after:
             delay_ms = math.ceil(to_seconds("delay", options.pop("delay", 0)) * 1000)
             order = self._task_builder.build(name, args, options)
-            await self._engine.run(add_dependent_task(order, _edges(child), delay_ms=delay_ms))
+            call = add_dependent_task(order, _edges(child), delay_ms=delay_ms)
+            await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         order = self._task_builder.build(name, args, options)
+
+        def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
+            plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
+            return as_spawn(plain, claim.key, child, task_id, strict=strict)
+
         receipt = await run_operation_async(
-            self._engine, tasks.enqueue(self._engine.namespace, order)
+            self._engine, tasks.enqueue(self._engine.namespace, order, make_call)
         )
         return receipt.id
+
+    async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
+        """Keep tasks while the claim's task can run again. If the claim is lost, stop the run."""
+        for page in chunks(ids):
+            if not await self._engine.run(keep_tasks(claim.key, page)):
+                await self._lost(claim)
 
     async def add_tasks(
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /
@@ -126,9 +149,9 @@ class ContextBackend:
         except concurrent.futures.CancelledError:
             raise asyncio.CancelledError from None
 
-    async def _lost(self, claim: Any) -> NoReturn:
+    async def _lost(self, claim: Any, reason: str = "lost") -> NoReturn:
         """Stop the run from outside, as every other stop does."""
-        self._loop.call_soon(self._stop, claim.key, "lost")
+        self._loop.call_soon(self._stop, claim.key, reason)
         await asyncio.sleep(STOPPED_S)
         raise asyncio.CancelledError
 

@@ -33,6 +33,7 @@ from coordq.errors import (
     InvalidArguments,
     InvalidLimit,
     PayloadTooLarge,
+    SpawnKeyReused,
 )
 from coordq.json_fields import read_json
 from coordq.work.finish import TaskOutcome
@@ -179,7 +180,7 @@ def _final_reason(error: BaseException) -> str:
         return "deadline"
     if isinstance(error, _TooLarge):
         return "result-too-large"
-    if isinstance(error, CrossShardDependency | BlockingWait):
+    if isinstance(error, CrossShardDependency | BlockingWait | SpawnKeyReused):
         return error.code
     return ""
 

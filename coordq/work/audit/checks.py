@@ -38,6 +38,8 @@ _KINDS_BY_PREFIX: Final = {
     "checkpoint:": "saved",
     "pending-parents:": "need",
     "children:": "children",
+    "spawned:": "spawned",
+    "needs:": "needs",
     "signal-waiters:": "listening",
 }
 

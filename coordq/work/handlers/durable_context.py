@@ -61,6 +61,9 @@ class ContextBackendProtocol(Protocol):
     ) -> Coroutine[Any, Any, None]:
         """Add planned tasks and edges to the claim's flow."""
 
+    def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> Coroutine[Any, Any, None]:
+        """Keep the records of tasks for as long as the claim's task can run again."""
+
     def get_outcomes(
         self, ids: Sequence[str], /
     ) -> Coroutine[Any, Any, dict[str, tuple[str, ParentOutcome]]]:
@@ -84,6 +87,8 @@ class SpawnRequest:
     after: tuple[str, ...]
     """Ids of tasks that must succeed first."""
     options: Mapping[str, Any]
+    detached: bool = False
+    """Whether it is independent of its parent, and of the parent's flow."""
 
 
 class DurableContext:
@@ -149,27 +154,31 @@ class DurableContext:
         *,
         key: str = "",
         after: Iterable[Any] = (),
+        detached: bool = False,
         **options: Any,
     ) -> Any:
         """Make a task, by its name or function, and return its id.
 
-        In a flow it becomes a part of the flow, which ends only after it. Otherwise it is a normal
-        task whose result is kept for a day (option result_ttl), since a later run may still ask for
-        it. Its id is computed from the id of this task and the key, so a repeated run makes no
-        second one. Make all tasks that belong together before you wait for them.
+        It is made once for each key, however often and however late this task runs again. Its
+        result is kept while this task can run again, and at least for a day (option result_ttl).
+        It is cancelled with this task. In a flow it becomes a part of the flow, which ends only
+        after it. Make all tasks that belong together before you wait for them.
 
         key: its name among the tasks of this one, and in a flow its name there; by default it
             follows from the order of calls.
         after: ids of tasks that must succeed first.
+        detached: it goes on when this task or its flow is cancelled, is no part of the flow, and
+            its result is kept beyond result_ttl only once it has been waited for.
         options: as in coordq.TaskOptions.
 
-        Raises InvalidInput, FlowEnded, DependencyCycle, StaleClaim, RedisFull.
+        Raises InvalidInput, FlowEnded, DependencyCycle, RedisFull, and SpawnKeyReused if the key
+        was used with another task or other arguments, in this run or an earlier one.
         """
         check_key(key)
         child_key = self._waits_of_run().key("spawn", key)
         child_key = self._waits_of_run().in_round(child_key)
         after_ids = tuple(_id_of(one) for one in after)
-        child = SpawnRequest(task, args, child_key, bool(key), after_ids, options)
+        child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
         return self._run_on_backend("spawn", lambda backend: backend.spawn(self._claim, child))
 
     def add_tasks(self, steps: Sequence[Any], edges: Sequence[Any]) -> Any:
@@ -208,6 +217,8 @@ class DurableContext:
         async def results(backend: ContextBackendProtocol) -> Any:
             if self._waits_of_run().has_result(wait.id):
                 self._waits_of_run().get_result(wait)
+            else:
+                await backend.keep_tasks(self._claim, ids)
             found = await backend.get_outcomes(ids) if ids else {}
             unfinished = [
                 current_id for current_id, outcome in found.values() if outcome.state not in _ENDED

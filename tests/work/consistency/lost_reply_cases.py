@@ -11,8 +11,10 @@ from coordq.work import enqueue as ordering
 from coordq.work import heartbeat as work_heartbeat
 from coordq.work.events import add_event as note
 from coordq.work.finish import TaskOutcome
+from coordq.work.spawn import keep_tasks
 from coordq.work.task import TaskState
 from tests.work.shard_client import ERROR, ShardClient, claim_request, task_request, task_requests
+from tests.work.spawn_helpers import spawn_call
 
 Check = Callable[[Any], None]
 Case = Callable[[ShardClient], tuple[Call[Any], Check]]
@@ -248,6 +250,30 @@ def delete_tasks(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert not [name for name in shard.keys_of_shard() if task_id in name]
 
     return dead_letters.delete_tasks([task_id]), check
+
+
+@case
+def spawn(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """There is one child."""
+    parent = shard.claim_by_id(shard.enqueue())
+
+    def check(child: Any) -> None:
+        assert shard.event_kinds(child.id) == ["ready"]
+        assert shard.execute("LLEN", shard.key(f"needs:{parent.id}")) == 1
+
+    return spawn_call(parent), check
+
+
+@case
+def keep(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The task is kept once."""
+    holder = shard.claim_by_id(shard.enqueue())
+
+    def check(held: Any) -> None:
+        assert held
+        assert shard.execute("LLEN", shard.key(f"needs:{holder.id}")) == 1
+
+    return keep_tasks(holder.key, [shard.enqueue()]), check
 
 
 @case

@@ -139,7 +139,7 @@ def test_a_former_leader_deletes_nothing(shard: ShardClient, flows: FlowClient) 
 def test_a_dead_letter_is_deleted_with_its_edges(
     shard: ShardClient, flows: FlowClient, how: str
 ) -> None:
-    """So that an audit finds nothing."""
+    """It leaves the list at once. The rest goes with the flow, whose retry would need it."""
     first = step("first")
     submitted = flows.start(first, *(step(f"n{n}", first) for n in range(10)))
     flows.end("first", how="failed")
@@ -151,6 +151,8 @@ def test_a_dead_letter_is_deleted_with_its_edges(
         shard.execute("ZADD", shard.key("dead"), 1, first.id)
         shard.run(cleanup_tasks(0, ScanCursor(), dead_ms=1))
 
-    assert [name for name in shard.keys_of_shard() if name.endswith(first.id)] == []
+    assert shard.execute("ZCARD", shard.key("dead")) == 0
     assert flows.outcome(submitted) == "failed"
     assert run_audit(shard, dry_run=True).findings == []
+    flows.delete(submitted)
+    assert [name for name in shard.keys_of_shard() if name.endswith(first.id)] == []

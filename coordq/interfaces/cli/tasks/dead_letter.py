@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordq.client.operations.dead_letters import describe_kept
 from coordq.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -85,6 +86,7 @@ def dead_letter_purge(
     selected += f" of queue {queue}" if queue else ""
     selected += f" older than {format_duration(older_than * 1000)}" if older_than else ""
     confirm(f"Delete {selected} for good?", yes=yes)
+    kept: dict[str, str] = {}
     deleted = cli.client.dead_letters.purge(
         *ids,
         queue=queue,
@@ -92,5 +94,10 @@ def dead_letter_purge(
         older_than=older_than or 0.0,
         everything=all,
         limit=AT_ONCE_MAX,
+        on_kept=kept.__setitem__,
     )
-    print_changed(cli, "deleted", deleted, ids)
+    if not kept:
+        print_changed(cli, "deleted", deleted, ids)
+        return
+    text = f"deleted {pluralize(deleted, 'dead letter')}; {describe_kept(kept)}"
+    cli.print({"deleted": deleted, "kept": kept}, text)

@@ -1,0 +1,56 @@
+--[[
+lib/spawn: makes the child of a running task once, however often its handler asks for it.
+
+Shared by work/spawn and flow/add_tasks. A request is "<id>|<fence> <child> <mode> <digest> <key>": the parent's claim,
+the child's id, a (attached) or d (detached), and a digest of the child's name and arguments. A "!" after the mode says
+that another task with the child's unique key is an error, and does not count as the child.
+
+HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives until the parent has succeeded or
+its record goes, whatever becomes of the children: see lib/retention.
+]]
+-- Takes away the record of a child that was cancelled with its parent, so that it can be made anew. Returns that record.
+local function take_cancelled_child(id)
+  local child = load_record(id)
+  if not child or child.state ~= 'c' or not string.find(child.flags, 'c', 1, true) or option(child, 'f') then return end
+  if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then return end
+  for parent in string.gmatch(option(child, 'B') or '', '[^,]+') do
+    get_waits().remove_edge(parent, id .. 'sf')
+    get_waits().remove_edge(parent, id .. 'sf0')
+  end
+  redis.call('DEL', KEYS[1] .. 't:' .. id)
+  return child
+end
+
+-- The new record continues the old one, with its checkpoint and its own children. Without a new one the old one is back.
+local function continue_child(old)
+  local child = load_record(old.id) or old
+  if child ~= old then
+    child.version = child.version + old.version
+    for letter in string.gmatch(old.flags, '[srd]') do add_flag(child, letter) end
+  end
+  redis.call('SET', KEYS[1] .. 't:' .. old.id, format_record(child))
+end
+
+-- create(): makes the child, and returns {"ok"}, {"ok", <status of work/enqueue>} or a refusal.
+-- Returns that, or {"stale"}, {"cancelled"}, {"different", id}. The caller calls flush_changes().
+local function spawn_child(request, create)
+  local member, id, mode, strict, digest, name = string.match(request, '^(%S+) (%S+) ([ad])(!?) (%S+) (.*)$')
+  local parent_id = string.sub(member, 1, 22)
+  local parent = redis.call('ZSCORE', KEYS[1] .. 'lease', member) and load_record(parent_id)
+  if not parent then return { 'stale' } end
+  if string.find(parent.flags, 'x', 1, true) then return { 'cancelled' } end
+  local key = KEYS[1] .. 'spawned:' .. parent_id
+  local first_digest, first = string.match(redis.call('HGET', key, 'k:' .. name) or '', '^(%S+) (%S+)$')
+  if first and first_digest ~= digest then return { 'different', first } end
+  local old = first == id and take_cancelled_child(id)
+  if first and not old then return { 'ok', first == id and '+' or '=' .. first } end
+  local success, reply = pcall(create)
+  if old then continue_child(old) end
+  if not success then error(reply, 0) end
+  local holder = reply[1] == 'ok' and string.match(reply[2] or '', '^=(.+)$')
+  if reply[1] ~= 'ok' or reply[2] == '-' or holder and strict ~= '' then return reply end
+  redis.call('HSET', key, 'k:' .. name, digest .. ' ' .. (holder or id))
+  -- read again: it has a new flag if the child waits for it
+  get_retention().need(load_record(parent_id), mode == 'a' and (holder or id), not holder)
+  return reply
+end
