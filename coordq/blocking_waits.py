@@ -1,16 +1,16 @@
 """Keeps a handler that waits from holding what the awaited work needs.
 
-A task holds a slot of its worker and of its limits, so it may not block on another task or a flow.
-A sync handler that blocks on anything else in Redis, such as a reply, makes room for one more
-thread.
+A handler that waits for room, for an answer or for a result tells its worker, which uses the slot
+for other work meanwhile; a sync handler also makes room for one more thread. A task still counts
+towards its limits, so it may not block on another task or a flow.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from contextvars import ContextVar
-from typing import Final
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar, copy_context
+from typing import Any, Final
 
 from coordq.errors import BlockingWait
 
@@ -22,14 +22,61 @@ while_blocked: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = C
     "while_blocked", default=nullcontext
 )
 """Is entered while a thread waits in a blocking command of Redis."""
+current_claims: Final[ContextVar[Sequence[Any]]] = ContextVar("coordq_claims", default=())
+"""The claim whose handler runs in this context; several in a batch."""
+WaitObserver = Callable[[Any, int, str], object]
+"""Takes a claim, 1 when a wait begins or -1 when it ends, and the queue of `waiting`."""
+wait_observer: Final[ContextVar[WaitObserver | None]] = ContextVar("wait_observer", default=None)
+"""Is called in the thread that waits."""
+
+
+def current_message_claim() -> Any:
+    """The claim of the listener that runs in this context; None outside listeners."""
+    return next((one for one in current_claims.get() if hasattr(one, "message")), None)
+
+
+def report_waits_to(observer: WaitObserver) -> None:
+    """Have `observer` called on the running event loop, for handlers started from this context."""
+    from asyncio import get_running_loop
+
+    loop = get_running_loop()
+
+    def report(claim: Any, change: int, queue: str) -> None:
+        with suppress(RuntimeError):  # a thread has outlived the loop
+            loop.call_soon_threadsafe(observer, claim, change, queue, context=context)
+
+    wait_observer.set(report)
+    context = copy_context()
+
+
+def report_wait(change: int, queue: str) -> None:
+    """Tell the worker that a wait of the current handler begins (1) or ends (-1)."""
+    if observer := wait_observer.get():
+        for claim in current_claims.get():
+            observer(claim, change, queue)
+
+
+@contextmanager
+def waiting(queue: str = "") -> Iterator[None]:
+    """Frees the slot of the current handler meanwhile. queue: it waits for room in this one.
+
+    The handler goes on at once afterwards, also if all slots are taken: their handlers may need a
+    lock that it holds.
+    """
+    context = copy_context()  # the garbage collector may end a generator in any other
+    report_wait(1, queue)
+    try:
+        yield
+    finally:
+        context.run(report_wait, -1, queue)
 
 
 @contextmanager
 def allow_blocking_waits() -> Iterator[None]:
     """Lets a task wait with a client's `run` and `result`, which otherwise raise BlockingWait.
 
-    The task keeps its slot while it waits. That is safe only if the awaited work needs none of its
-    slots or limits, for example because other workers serve its queue. Prefer `ctx.wait_for`.
+    The task counts towards its limits while it waits, and only tasks with other names get its slot.
+    That is safe only if the awaited work needs neither. Prefer `ctx.wait_for`.
     """
     token = refused_namespace.set("")
     try:

@@ -336,6 +336,18 @@ class AskFailed(CoordqError):
     """The request was answered with an error. Facts: error, by."""
 
 
+class AnswerRestarted(AskFailed):
+    """Another attempt gave another answer. Replace the parts so far. Facts: parts, error, by."""
+
+
+class QuestionCycle(AskFailed):
+    """Handlers wait for each other's answers. Let one answer first. Facts: error, by."""
+
+
+class HopLimitExceeded(CoordqError):
+    """Too many messages in a row caused each other. End the exchange, or raise `max_hops`."""
+
+
 class FlowFailed(CoordqError):
     """The awaited flow failed or was cancelled. Retry it. Facts: id, state, failed."""
 

@@ -62,6 +62,10 @@ class Message(NamedTuple):
     """The version of the topology that allowed it; 0 if none was checked."""
     clock: CausalClock | None = None
     """Its predecessors, if it was published in causal order."""
+    hops: int = 0
+    """How many messages in a row have led to this one, each through a listener."""
+    via: str = ""
+    """The last channels of those messages, each once, separated by spaces."""
 
     @property
     def topic(self) -> str:
@@ -75,7 +79,7 @@ class Message(NamedTuple):
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, without what only coordq needs."""
-        hidden = ("reply_to", "topology_version", "clock")
+        hidden = ("reply_to", "topology_version", "clock", "hops", "via")
         values = {name: one for name, one in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
 
@@ -125,6 +129,8 @@ def new_template(
     schema: int = 1,
     reply_to: str = "",
     topology_version: int = 0,
+    hops: int = 0,
+    via: str = "",
     expires: float | timedelta | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
@@ -145,6 +151,8 @@ def new_template(
         "schema": "" if type(schema) is int and schema == 1 else schema,
         "reply_to": reply_to,
         "topology_version": topology_version or "",
+        "hops": hops or "",
+        "via": via,
     }
     return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress)
 
@@ -226,6 +234,8 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "schema": ("s", _check_version),
     "reply_to": ("r", _check_text),
     "topology_version": ("v", _check_version),
+    "hops": ("h", _check_version),
+    "via": ("w", _check_text),
 }
 _ONLY_ID: Final = 30
 """Bytes of an envelope with only an id, as most messages have."""
@@ -239,6 +249,8 @@ _FIELDS: Final = {
     "s": ("schema", int),
     "r": ("reply_to", str),
     "v": ("topology_version", int),
+    "h": ("hops", int),
+    "w": ("via", str),
 }
 
 

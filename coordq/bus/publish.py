@@ -11,6 +11,8 @@ from coordq.engine.call import Argument, Call
 BATCH_MAX: Final = 500
 BATCH_BYTES: Final = 1024 * 1024
 MODES: Final = ("wait", "reject", "shed")
+LOOP: Final = "loop"
+"""The mode "wait" with a reserve, for a listener that publishes to where its message came from."""
 UNKNOWN: Final = -1
 ONCE: Final = "!"
 """Prefix of a nonce that Redis remembers for five minutes, for messages with `once=True`."""

@@ -24,27 +24,41 @@ class Reply(NamedTuple):
     """part, last or error. Nothing follows after the last two."""
     sender: str
     body: Any
+    group: str = ""
+    """The consumer group that answers."""
+    delivery: str = ""
+    """The same for all parts of one attempt to answer; "" for `Session.reply`."""
+    question: str = ""
+    """Tells the questions of one requester apart, also those with the same id."""
 
 
-def reply_address(shard: int, requester: str) -> str:
+def reply_address(shard: int, requester: str, question: str = "") -> str:
     """The value of `Message.reply_to`."""
-    return f"{shard}:{requester}"
+    return f"{shard}:{requester}:{question}" if question else f"{shard}:{requester}"
 
 
 def reply(
-    message: Message, body: Any, *, number: int = 1, kind: str = "last", sender: str, nonce: str
+    message: Message,
+    body: Any,
+    *,
+    number: int = 1,
+    kind: str = "last",
+    sender: str,
+    nonce: str,
+    group: str = "",
 ) -> Call[int]:
     """Reply to a request. Raises PayloadTooLarge, and InvalidMessage if it was not a request.
 
     number: from 1, counted for each request. kind: "part" if more will follow; "error" for a body
-    {"code", "message"}.
+    {"code", "message"}. nonce: the same for all parts of an answer, and new for each delivery.
     """
     shard, _, requester = message.reply_to.partition(":")
     if not requester or not shard.isdecimal():
         raise InvalidMessage(
             f"Message {message.id} is not a request: nobody waits for a reply to it."
         )
-    args = (nonce, requester, message.id, number, kind, sender, bodies.dump(body))
+    requester, _, question = requester.partition(":")
+    args = (nonce, requester, message.id, number, kind, sender, bodies.dump(body), group, question)
     return Call("bus/reply", int(shard), args, int)
 
 
@@ -58,6 +72,7 @@ def read_reply(fields: list[bytes]) -> Reply | None:
             values[b"w"].decode(),
             values[b"f"].decode(),
             bodies.load(values[b"b"]),
+            *(values.get(field, b"").decode() for field in (b"g", b"d", b"q")),
         )
     except READ_ERRORS:
         return None

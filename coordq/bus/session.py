@@ -26,6 +26,7 @@ from coordq.errors import (
     SessionNotFound,
 )
 from coordq.ids import shard_of
+from coordq.repeats import digest
 
 ORDERS: Final = ("free", "round-robin")
 TURNS: Final = 1_000
@@ -126,13 +127,13 @@ def append_turn(
     nonce: str,
     to: Sequence[str] = (),
     expected_turn: int = -1,
-    answers: tuple[str, str] = ("", ""),
+    answers: tuple[str, str, str] = ("", "", ""),
 ) -> Call[SentTurn]:
     """Add a turn. The call may be repeated, even much later.
 
     to: who receives it; by default all other participants. expected_turn: the number that the last
-    turn must have. answers: for a reply, the requester and the id of the request; nobody else
-    receives the turn then.
+    turn must have. answers: for a reply, the requester, the id of the request and
+    `Reply.delivery`; nobody else receives the turn then.
     The reply raises SessionNotFound, SessionClosed, NotParticipant, NotYourTurn, Conflict,
     SessionFull.
     """
@@ -149,8 +150,8 @@ def append_turn(
     )
 
 
-def answer(message: Message, body: Any, speaker: str, *, nonce: str) -> Call[SentTurn]:
-    """Reply to a request in a session. The reply is also a turn.
+def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> Call[SentTurn]:
+    """Reply to a request in a session. The reply is also a turn, unless it repeats one.
 
     Raises InvalidMessage, PayloadTooLarge; the reply of Redis as `append_turn`.
     """
@@ -164,7 +165,8 @@ def answer(message: Message, body: Any, speaker: str, *, nonce: str) -> Call[Sen
         shard=shard_of(session_id),
     )
     requester = message.reply_to.partition(":")[2]
-    return append_turn(session_id, speaker, encoded, nonce=nonce, answers=(requester, message.id))
+    nonce, answers = f"reply:{message.id}:{digest(body)}", (requester, message.id, delivery)
+    return append_turn(session_id, speaker, encoded, nonce=nonce, answers=answers)
 
 
 def reply_to(
@@ -175,8 +177,10 @@ def reply_to(
     Arguments and errors are those of `reply.reply`.
     """
     if message.turn and kind == "last" and message.reply_to:
-        return answer(message, body, group.removeprefix("@"), nonce=nonce)
-    return reply(message, body, number=number, kind=kind, sender=sender or group, nonce=nonce)
+        return answer(message, body, group.removeprefix("@"), delivery=nonce)
+    return reply(
+        message, body, number=number, kind=kind, sender=sender or group, nonce=nonce, group=group
+    )
 
 
 def close(session_id: str, reason: str) -> Call[None]:

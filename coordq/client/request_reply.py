@@ -2,16 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from coordq.blocking_waits import current_message_claim
 from coordq.bus.channel import check_channel, mailbox
+from coordq.bus.question_cycle import QuestionWait, find_question_cycle
 from coordq.bus.reply import Reply
+from coordq.client.operations.operation import Operation
 from coordq.client.operations.publish import PublishResult
-from coordq.errors import AskFailed, GroupNotFound, InvalidTime, WaitTimeout
+from coordq.clock import monotonic
+from coordq.errors import (
+    AnswerRestarted,
+    AskFailed,
+    CoordqError,
+    GroupNotFound,
+    HopLimitExceeded,
+    InvalidTime,
+    QuestionCycle,
+    RedisUnreachable,
+    Refused,
+    WaitTimeout,
+)
+from coordq.ids import new_id
+from coordq.repeats import digest
 from coordq.work.options import to_seconds
 
 TOPIC: Final = "topic:"
+PASSED_ON: Final[dict[str, type[CoordqError]]] = {
+    error.code: error for error in (QuestionCycle, HopLimitExceeded)
+}
+"""Errors that an asker raises as they are, so that no handler on the way back is retried."""
+CHECK_MIN_S: Final = 0.1
+CHECK_MAX_S: Final = 1.0
 
 
 def channel_of(to: str) -> str:
@@ -46,36 +69,106 @@ def check_received(to: str, published: PublishResult) -> None:
         )
 
 
-class ReplyCollector:
-    """Selects the replies to one question: each part once, in order.
+class CycleDetector:
+    """Finds out whether a listener's question waits for that listener itself.
 
-    The first group that answers counts.
+    A question that is answered within a tenth of a second costs no call.
     """
 
-    def __init__(self, ask: str, to: str, limit_s: float) -> None:
-        self._ask, self._to, self._limit_s = ask, to, limit_s
-        self._seen: dict[str, int] = {}
-        self._first = ""
+    def __init__(self, kind: str) -> None:
+        self._claim = current_message_claim()
+        self._id, self._kind = new_id(0), kind
+        self._began = monotonic()
+        self._since_ms = 0
+
+    def block_s(self, left_s: float) -> float:
+        """For how many of the seconds that are left the asker may block before it calls `check`."""
+        if self._claim is None:
+            return left_s
+        return min(left_s, CHECK_MAX_S, max(CHECK_MIN_S, (monotonic() - self._began) / 4))
+
+    def check(self, needs: Sequence[str]) -> Operation[None]:
+        """Tells Redis that the listener still waits. Raises QuestionCycle.
+
+        needs: names of the holds that keep the question from being answered.
+        """
+        claim = self._claim
+        if claim is None or not needs or not (holds := claim.holds()):
+            return
+        agent = claim.listener.agent.name
+        wait = QuestionWait(self._id, agent, claim.key, self._kind, needs)
+        try:
+            self._since_ms, cycle = yield find_question_cycle(wait, holds, self._since_ms)
+        except (Refused, RedisUnreachable):
+            return  # the answer may come all the same
+        if cycle:
+            text = (
+                f"Questions wait for each other in a circle: {' -> '.join(cycle)}. Let {agent!r} "
+                "answer without asking, or send a message that needs no answer."
+            )
+            raise QuestionCycle(text, error={"code": QuestionCycle.code, "message": text}, by=agent)
+
+
+class ReplyCollector:
+    """Selects the replies to one question. The first group that answers counts.
+
+    Another attempt of that group continues the answer if it begins with the same parts.
+    parts: whether the caller sees them; if not, the first attempt that ends counts.
+    """
+
+    def __init__(self, ask: str, to: str, limit_s: float, *, parts: bool) -> None:
+        self._ask, self._to, self._limit_s, self._parts = ask, to, limit_s, parts
+        self._group: str | None = None
+        self._yielded: list[str] = []
+        """A hash of each part that the caller has seen."""
+        self._attempts: dict[str, list[Any]] = {}
+        self._different: set[str] = set()
         self.ended = False
 
+    def counts(self, reply: Reply) -> bool:
+        """Whether a reply is for this question, and from the group that answered first."""
+        return reply.request_id == self._ask and self._group in {None, reply.group}
+
     def take(self, reply: Reply | None) -> Iterator[Reply]:
-        """Yields the reply if it belongs to the question and is new. Raises AskFailed."""
-        if reply is None or reply.request_id != self._ask or self.ended:
+        """Yields the reply if it continues the answer. Raises AskFailed, HopLimitExceeded."""
+        if reply is None or self.ended or not self.counts(reply):
             return
-        self._first = self._first or reply.sender
-        if reply.sender != self._first or reply.number <= self._seen.get(reply.sender, 0):
-            return  # another group answers, too, or this one answers again after a crash
-        self._seen[reply.sender] = reply.number
+        self._group = reply.group
         if reply.kind == "error":
-            error = reply.body if isinstance(reply.body, dict) else {}
-            raise AskFailed(
-                f"{reply.sender} answered {self._to!r} with an error: "
-                f"{error.get('message') or reply.body}",
-                error=reply.body,
-                by=reply.sender,
-            )
+            raise self._failed(reply)
         self.ended = reply.kind == "last"
-        yield reply
+        if self._continues(reply) if self._parts and reply.delivery else self.ended:
+            yield reply
+        elif self.ended:
+            text = (
+                f"{reply.sender} was interrupted, and then gave another answer to {self._ask}. "
+                "Discard the parts so far; `parts` of this error has the whole new answer."
+            )
+            error = {"code": AnswerRestarted.code, "message": text}
+            parts = self._attempts[reply.delivery]
+            raise AnswerRestarted(text, parts=parts, error=error, by=reply.sender)
+
+    def _continues(self, reply: Reply) -> bool:
+        """Whether the caller has seen exactly what this attempt has sent before."""
+        bodies = self._attempts.setdefault(reply.delivery, [])
+        at, content = len(bodies), digest(reply.body)
+        bodies.append(reply.body)
+        if at < len(self._yielded):
+            if content != self._yielded[at]:
+                self._different.add(reply.delivery)
+            return False
+        if reply.delivery in self._different:
+            return False
+        self._yielded.append(content)
+        return True
+
+    def _failed(self, reply: Reply) -> CoordqError:
+        error = reply.body if isinstance(reply.body, dict) else {}
+        text = str(error.get("message") or reply.body)
+        kind = PASSED_ON.get(str(error.get("code")))
+        if kind is None:
+            kind, text = AskFailed, f"{reply.sender} answered {self._to!r} with an error: {text}"
+        return kind(text, error=reply.body, by=reply.sender)
 
     def too_late(self) -> WaitTimeout:
         """Makes the error for an answer that did not come in time."""

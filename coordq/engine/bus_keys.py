@@ -113,6 +113,11 @@ def replies(root: str, requester: str) -> str:
     return f"{root}bus:replies:{requester}"
 
 
+def question_waits(root: str, hold: str) -> str:
+    """Listeners that wait for an answer, by what they hold: ZSET, first shard only, expires."""
+    return f"{root}bus:question-waits:{hold}"
+
+
 def session(root: str, session_id: str) -> str:
     """A session: HASH, see lua/lib/session.lua."""
     return f"{root}bus:session:{session_id}"

@@ -12,10 +12,9 @@ import logging
 import reprlib
 import sys
 import time
-from collections.abc import Sequence
-from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Literal, TextIO
 
+from coordq.blocking_waits import current_claims
 from coordq.terminal import continued_lines, printable, printable_json, write_lines
 
 if TYPE_CHECKING:
@@ -30,8 +29,6 @@ _NO_TASK: Final = dict.fromkeys(("task_id", "task_name", "attempt"))
 _WORKER_LOGGERS: Final = frozenset({"coordq", "coordq.worker", FAILURE_LOGGER})
 """These name their task themselves: a shared background task inherits the context of any one."""
 
-current_claims: Final[ContextVar[Sequence[Claim]]] = ContextVar("coordq_claims", default=())
-"""The claim whose handler runs in this context; several in a batch."""
 configured: Final[dict[str, str]] = {}
 """What `configure` was called with, for the processes of isolated tasks."""
 

@@ -90,7 +90,7 @@ class FakeContext(Context[Any]):
 
     def publish(self, topic: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
         """Add the message to `published`; nothing is sent."""
-        self._envelope(options)
+        self._envelope(topic, options)
 
         async def record(_: object) -> None:
             self.published.append((topic, body))

@@ -5,7 +5,7 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply; one that begins
                    with ! is remembered for five minutes, for callers that may repeat it much later
-ARGV[2]  mode      wait | reject | shed: what happens to messages that find no room, see below
+ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room, see below
 ARGV[3...]         batches for one channel and lane, each:
          channel   a topic, @<agent>, *, ~<session> or !<group>
          lane      c critical, n normal, l low
@@ -18,6 +18,7 @@ A channel takes low messages up to 80 % of its capacity in entries and bytes, no
 to 110 %; a single message always fits into an empty channel. After the first that finds no room, no other of its
 batch is taken, nor of a later batch for that channel and lane. wait: a token in bus:space:<lane><channel> says when
 there is room. shed: low messages that nobody holds become dead letters to make room for normal and critical ones.
+loop: as wait, with 10,000 entries and 32 MiB more, for listeners whose own messages take up the room.
 ]]
 --- @include lib/clock
 --- @include lib/topic
@@ -65,6 +66,7 @@ end
 local function append(channel, lane, at, amount)
   local key, added, call = KEYS[1] .. 'bus:s:' .. lane .. channel.name, {}, redis.call
   local entries_max, bytes_max = channel.max * capacity_share(lane), channel.bytes * capacity_share(lane)
+  if mode == 'loop' then entries_max, bytes_max = entries_max + 10000, bytes_max + 33554432 end
   for i = 1, amount do
     local expires, header, body = ARGV[at], ARGV[at + 1], ARGV[at + 2]
     local size = #header + #body + ENTRY_BYTES
@@ -91,7 +93,7 @@ local function publish_batch(name, lane, at, amount)
   local added = append(channel, lane, at, amount)
   if #added < amount then
     full[stream] = true
-    if mode == 'wait' then redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'w' .. lane, moment) end
+    if mode == 'wait' or mode == 'loop' then redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'w' .. lane, moment) end
   end
   if #added > 0 then
     set_pending_acks(channel, lane, added, channel.group_count)

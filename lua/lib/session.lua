@@ -14,7 +14,7 @@ HASH bus:session:<id>
            it is closed in any case, 0 for never
 HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": j joined, i invited, l left; at: the last turn when
   they joined; nth: how many had joined or been invited before
-HASH bus:turn-nonces:<id>: nonce -> "<turn> <message id>", so that a repeated call adds no second turn
+HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that a repeated call adds no second turn
 STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, fields h and b as of any message, t
   recipients: "*" all others, "-" nobody, or " <name> <name> "; f the speaker
 ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when session/cleanup has to look at it
@@ -112,6 +112,18 @@ local function close_session(session, why)
   for _, participant in ipairs(participants) do
     redis.call('ZREM', KEYS[1] .. 'bus:sessions:of:' .. participant.name, session.id)
   end
+end
+
+-- Closes an open session whose time is over, so that this needs no supervisor. Returns the session.
+local function close_if_over(session)
+  if not session or session.state ~= 'open' then return session end
+  local due = tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:sessions:due', session.id) or math.huge)
+  local is_late = session['until'] > 0 and now >= session['until']
+  if is_late or due <= now then
+    redis.call('PERSIST', KEYS[1] .. 'bus:sessions') -- after a first write, Redis allows more at maxmemory
+    close_session(session, is_late and 'deadline' or 'idle')
+  end
+  return session
 end
 
 -- Returns why somebody cannot join one more session, nobody or busy; nil when they can.

@@ -12,7 +12,13 @@ Returns  {fields, participants, positions, turns}; false when there is no such s
          participants  {name, "<state> <at> <nth> <role>", ...}
          positions {name, turn, pending, ...}: the last turn that each was given, and how many are not settled
          turns     {{id, {field, value, ...}}, ...}
+
+A session whose time is over is closed first.
 ]]
+--- @include lib/clock
+--- @include lib/group
+--- @include lib/session
+close_if_over(load_session(ARGV[1]))
 local fields = redis.call('HGETALL', KEYS[1] .. 'bus:session:' .. ARGV[1])
 if #fields == 0 then return false end
 local key, positions, turns = KEYS[1] .. 'bus:s:n~' .. ARGV[1], {}, {}

@@ -20,7 +20,7 @@ The others are told by turns of kind joined and left. When the last participant 
 --- @include lib/group
 --- @include lib/session
 local verb, name, role = ARGV[2], ARGV[3], ARGV[4]
-local session = load_session(ARGV[1])
+local session = close_if_over(load_session(ARGV[1]))
 if not session then return { 'unknown', '' } end
 local participants_key = KEYS[1] .. 'bus:participants:' .. session.id
 local status = string.sub(redis.call('HGET', participants_key, name) or '-', 1, 1)

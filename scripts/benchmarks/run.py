@@ -19,6 +19,7 @@ from benchmarks import (
     report,
     routing,
     scaling,
+    sessions,
     tasks,
     time_to_agent,
 )
@@ -46,11 +47,13 @@ STEPS: dict[str, Step] = {
     "breakers": breakers.breakers,
     "bus": bus.bus,
     "listeners": listeners.listeners,
+    "sessions": sessions.sessions,
 }
 LONG = (
     "time-to-agent",
     *("scale", "cluster", "flows", "fairness", "limits", "breakers", "routing", "agents", "bus"),
     "listeners",
+    "sessions",
 )
 """These run only when they are named."""
 USUAL = tuple(name for name in STEPS if name not in LONG)

@@ -93,7 +93,7 @@ BUGS: Final = {
     ),
     "duplicate-turn": PlantedBug(
         "session/append_turn.lua",
-        "redis.call('HSET', nonces_key, ARGV[2], session.turn .. ' ' .. ARGV[6])\n",
+        "redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARGV[6])\n",
         "",
         frozenset({"session"}),
     ),

@@ -6,8 +6,10 @@ from typing import Any
 
 from coordq.bus import session as talk
 from coordq.bus.message import encode_message
+from coordq.bus.question_cycle import Hold, QuestionWait, find_question_cycle
 from coordq.bus.session import SessionRules
 from coordq.bus.session_view import Turn
+from coordq.engine import bus_keys
 from coordq.engine.call import Call
 from coordq.ids import new_id
 from tests.bus.bus_shard import BusShard, nonce
@@ -123,3 +125,15 @@ def cleanup_sessions(bus: BusShard) -> tuple[Call[Any], Check]:
         assert bus.run(talk.get_session(session_id))[0].close_reason == "idle"
 
     return talk.cleanup_sessions(bus.shard), check
+
+
+@case
+def record_question_wait(bus: BusShard) -> tuple[Call[Any], Check]:
+    """There is one wait."""
+    wait = QuestionWait(new_id(0), "ada", "run", "ask", ["@bob"])
+
+    def check(result: Any) -> None:
+        assert result[1] == []
+        assert bus.execute("ZCARD", bus_keys.question_waits(bus.root, "@ada")) == 1
+
+    return find_question_cycle(wait, [Hold("@ada")], 1), check

@@ -11,7 +11,7 @@ import json
 import pytest
 
 from coordq import Client
-from coordq.errors import AskFailed
+from coordq.errors import AskFailed, HopLimitExceeded
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -42,6 +42,11 @@ billing = Agent("billing")
 @store.on("orders.*")
 async def restock(id: int, amount: int = 1) -> None:
     note("orders", id, amount)
+
+
+@billing.on(kind="undecided")
+async def passes_on(ctx: Context, body: Any) -> Any:
+    return await ctx.ask("billing", body, kind="undecided", timeout=60, max_hops=3)
 
 
 @billing.on("orders.*")
@@ -120,7 +125,7 @@ def complain(ctx: Context, about: str) -> str:
 
 @store.on("unlucky")
 async def publish_and_fail_once(ctx: Context) -> None:
-    await ctx.publish("letters.once", ctx.attempt)
+    await ctx.publish("letters.once", ctx.attempt, key="greeting")
     if ctx.attempt == 1:
         raise Retry(0.01, "first attempt failed")
     await ctx.publish("letters.then", ctx.attempt)
@@ -286,7 +291,7 @@ def test_a_task_sends_messages_as_its_agent(client: Client) -> None:
 
 
 def test_a_handler_that_is_run_again_publishes_nothing_twice(client: Client) -> None:
-    """A retry within five minutes skips the messages that the earlier attempt has published."""
+    """A retry within five minutes skips what says the same again, or has the same `key`."""
     with client.bus.subscribe("letters.once", "letters.then") as letters:
         client.bus.publish("unlucky", {})
 
@@ -296,6 +301,12 @@ def test_a_handler_that_is_run_again_publishes_nothing_twice(client: Client) -> 
         ("letters.once", 1),
         ("letters.then", 2),
     ]
+
+
+def test_a_hop_limit_ends_an_endless_exchange(client: Client) -> None:
+    """At most 100 messages in a row may cause each other, or `max_hops`."""
+    with pytest.raises(HopLimitExceeded, match="3 hops"):
+        client.bus.ask("billing", "who decides?", kind="undecided", timeout=60)
 
 
 def test_a_listener_can_subscribe_to_task_events(client: Client, shell: Shell) -> None:

@@ -6,11 +6,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
+from coordq.blocking_waits import waiting
 from coordq.bus.channel import BROADCAST, mailbox
 from coordq.bus.channel_capacity import ChannelCapacity
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import OutgoingMessage
 from coordq.bus.queries import ChannelView, GroupView
+from coordq.bus.question_cycle import order_of
 from coordq.bus.reply import Reply
 from coordq.causal_clock import CausalContext
 from coordq.client import arguments, causal_order, request_reply, topology_check
@@ -24,6 +26,7 @@ from coordq.client.async_api.subscription import AsyncSubscription
 from coordq.client.operations import bus, publish
 from coordq.client.operations.publish import TIMEOUT_S, Item, OverflowPolicy, PublishResult
 from coordq.client.prefetch_buffer import PREFETCH, consumer_group, new_consumer_name
+from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.topology.access import AccessView
 
@@ -67,7 +70,7 @@ class AsyncBusAPI(AsyncAPIBase):
         on_full: what happens when groups have not acknowledged enough. "wait" waits `timeout`
             seconds for room (None: without limit), "reject" raises ChannelFull, "shed" removes
             unread low-priority messages, and drops this one if that is not enough.
-        once: publishes nothing if a message with the same `id` was published in the last five
+        once: publishes nothing if a message with the same `id` went to this topic in the last five
             minutes. Make the id with `derive_id` or coordq.new_id().
         causal: this message depends on all that the context has sent or received. Subscriptions
             with order="causal" receive it after those.
@@ -201,29 +204,49 @@ class AsyncBusAPI(AsyncAPIBase):
         timeout: seconds to wait for the answer. Options are those of `publish`.
 
         Raises WaitTimeout, AskFailed, AgentNotFound, GroupNotFound when nobody subscribes to the
-        topic, and the errors of `publish`.
+        topic, QuestionCycle in a listener for which the answer has to wait, and the errors of
+        `publish`.
         """
-        async for reply in self.ask_stream(to, body, timeout=timeout, **options):
+        async for reply in self._ask(to, body, timeout, options, parts=False):
             last = reply
         return last.body
 
-    async def ask_stream(
+    def ask_stream(
         self, to: str, body: Any, /, *, timeout: float = 30.0, **options: Any
     ) -> AsyncIterator[Reply]:
         """Sends a question like `ask`, and yields the parts of the answer as they come.
 
-        The last one has how == "last". timeout: seconds to wait for each part.
+        The last one has kind == "last". timeout: seconds to wait for each part.
+
+        All parts belong to one answer. If a second attempt begins with other parts than those that
+        were yielded, AnswerRestarted is raised, which has the whole new answer.
         """
+        return self._ask(to, body, timeout, options, parts=True)
+
+    async def _ask(
+        self, to: str, body: Any, timeout: float, options: dict[str, Any], *, parts: bool
+    ) -> AsyncIterator[Reply]:
         limit_s = request_reply.limit(timeout)
         channel = request_reply.channel_of(to)
         options.setdefault("id", publish.new_message_id(channel, self._shards))
-        with self._replies.get().expect(options["id"]) as replies:
+        with self._replies.get().expect() as replies:
             envelope = request_reply.envelope(replies.address, limit_s, options)
+            detector = request_reply.CycleDetector(envelope["kind"])
             published = await self.publish(channel, body, **envelope)
             request_reply.check_received(to, published)
-            collector = request_reply.ReplyCollector(published.id, to, limit_s)
+            collector = request_reply.ReplyCollector(published.id, to, limit_s, parts=parts)
+            # Of several groups, another one may answer.
+            needs = (published.id, channel, order_of(channel)) if published.receivers == 1 else ()
             while not collector.ended:
-                reply = await replies.next(limit_s, collector.too_late)
+                deadline = monotonic() + limit_s
+                with waiting():
+                    while True:
+                        reply = await replies.next(detector.block_s(deadline - monotonic()))
+                        if reply is not None and collector.counts(reply):
+                            break
+                        if reply is None and monotonic() >= deadline:
+                            raise collector.too_late()
+                        await self._run(detector.check(needs))
                 for part in collector.take(reply):
                     yield part
 

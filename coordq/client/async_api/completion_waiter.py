@@ -9,8 +9,8 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 from uuid import uuid4
 
+from coordq import blocking_waits
 from coordq.background_tasks import BackgroundTasks
-from coordq.blocking_waits import check_may_wait
 from coordq.client.completion import CompletionKind
 from coordq.client.operations.operation import BLOCK_S, chunks
 from coordq.clock import monotonic
@@ -52,7 +52,7 @@ class AsyncCompletionWaiter(Generic[T]):
                 known: T = ended
                 return known
             if timeout is None or timeout > 0:
-                check_may_wait(self._engine.namespace, self._kind.noun, subject)
+                blocking_waits.check_may_wait(self._engine.namespace, self._kind.noun, subject)
             return await wait(timeout)
 
     @contextmanager
@@ -81,7 +81,8 @@ class AsyncCompletionWaiter(Generic[T]):
     async def _receive(self, subject: str, future: asyncio.Future[T], timeout: float | None) -> T:
         try:
             async with asyncio.timeout(timeout) as limit:
-                return await future
+                with blocking_waits.waiting():
+                    return await future
         except TimeoutError as error:
             if not limit.expired():
                 raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
 from coordq.bus.message import Message
 from coordq.causal_clock import MissingMessage
@@ -21,12 +22,13 @@ if TYPE_CHECKING:
 class AsyncDelivery:
     """A received message. It is delivered again unless it is acknowledged in time."""
 
-    __slots__ = ("_prefetched", "_replies", "_subscription", "message")
+    __slots__ = ("_nonce", "_prefetched", "_replies", "_subscription", "message")
 
     def __init__(self, subscription: AsyncSubscription, prefetched: PrefetchedMessage) -> None:
         self._subscription = subscription
         self._prefetched = prefetched
         self._replies = 0
+        self._nonce = ""
         self.message: Message = prefetched.message
 
     @property
@@ -105,7 +107,10 @@ class AsyncDelivery:
 
     async def _reply(self, body: Any, how: str, sender: str) -> None:
         self._replies += 1
-        await self._subscription.reply(self.message, body, self._replies, how, sender)
+        self._nonce = self._nonce or uuid4().hex
+        await self._subscription.reply(
+            self.message, body, self._replies, how, sender=sender, nonce=self._nonce
+        )
 
     def __repr__(self) -> str:
         return f"AsyncDelivery({self.topic!r}, {self.message.id!r}, {self.message.attempt=})"

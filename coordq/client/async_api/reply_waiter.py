@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from uuid import uuid4
 
@@ -13,7 +13,7 @@ from coordq.bus.reply import Reply, read_reply, reply_address
 from coordq.client.operations.operation import BLOCK_S
 from coordq.engine import bus_keys, keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, RedisUnreachable
+from coordq.errors import RedisUnreachable
 
 
 class AsyncReplyStream:
@@ -24,15 +24,13 @@ class AsyncReplyStream:
         """Where replies are sent; the question names it."""
         self.received: asyncio.Queue[Reply | Exception] = asyncio.Queue()
 
-    async def next(self, limit_s: float, too_late: Callable[[], CoordqError]) -> Reply:
-        """Waits for the next reply. Raises what `too_late` returns when none comes in time."""
+    async def next(self, limit_s: float) -> Reply | None:
+        """Waits for the next reply; None when none comes in time."""
         try:
-            async with asyncio.timeout(limit_s) as limit:
+            async with asyncio.timeout(limit_s):
                 reply = await self.received.get()
-        except TimeoutError as error:
-            if not limit.expired():
-                raise
-            raise too_late() from error
+        except TimeoutError:
+            return None
         if isinstance(reply, Exception):
             raise reply
         return reply
@@ -47,23 +45,26 @@ class AsyncReplyWaiter:
         self._shard = shard_of_channel(self._name, engine.shards)
         self._waiting: dict[str, AsyncReplyStream] = {}
         self._listener: asyncio.Task[None] | None = None
+        self._questions = 0
         self._after = "0"
         self._tasks = BackgroundTasks()
         self._closed = False
 
     @contextmanager
-    def expect(self, question_id: str) -> Iterator[AsyncReplyStream]:
+    def expect(self) -> Iterator[AsyncReplyStream]:
         """Listens for replies to a question. Raises RedisUnreachable when the client is closed."""
         if self._closed:
             raise RedisUnreachable("The client is closed and waits for no replies.")
-        stream = AsyncReplyStream(reply_address(self._shard, self._name))
-        self._waiting[question_id] = stream
+        self._questions += 1
+        question = str(self._questions)
+        stream = AsyncReplyStream(reply_address(self._shard, self._name, question))
+        self._waiting[question] = stream
         if self._listener is None:
             self._listener = self._tasks.start(self._listen())
         try:
             yield stream
         finally:
-            del self._waiting[question_id]
+            del self._waiting[question]
 
     async def _listen(self) -> None:
         connection = await self._engine.dedicated(self._shard)
@@ -76,8 +77,8 @@ class AsyncReplyWaiter:
                 for entry, fields in entries:
                     self._after = entry.decode()
                     reply = read_reply(fields)
-                    if reply is not None and reply.request_id in self._waiting:
-                        self._waiting[reply.request_id].received.put_nowait(reply)
+                    if reply is not None and reply.question in self._waiting:
+                        self._waiting[reply.question].received.put_nowait(reply)
                 if entries:
                     await connection.execute("XDEL", key, *(entry for entry, _ in entries))
         except Exception as error:  # noqa: BLE001 - those who wait raise it

@@ -244,9 +244,11 @@ class AsyncSubscription(AsyncAPIBase):
         """Notes that a message was not handled and will come again."""
         self._buffer.returned(prefetched)
 
-    async def reply(self, message: Message, body: Any, number: int, how: str, sender: str) -> None:
+    async def reply(
+        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
+    ) -> None:
         """Sends a reply. Raises InvalidMessage when the message is no question."""
-        group, nonce = self.group.name, uuid4().hex
+        group = self.group.name
         await self._engine.run(
             reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
         )

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
+from coordq.blocking_waits import current_message_claim, waiting
 from coordq.bus.channel import check_channel, shard_of_channel
 from coordq.bus.message import EnvelopeTemplate, OutgoingMessage, new_template
-from coordq.bus.publish import BATCH_BYTES, BATCH_MAX, MODES, ONCE, PublishReply, publish
+from coordq.bus.publish import BATCH_BYTES, BATCH_MAX, LOOP, MODES, ONCE, PublishReply, publish
 from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
 from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
@@ -17,6 +19,7 @@ from coordq.clock import monotonic
 from coordq.engine import bus_keys, keys
 from coordq.engine.call import Call, blocking
 from coordq.errors import AgentNotFound, ChannelFull, InvalidMessage, InvalidOption, InvalidTopic
+from coordq.hops import channels_passed
 from coordq.ids import child_id, is_id, new_id
 
 TIMEOUT_S: Final = 30.0
@@ -200,18 +203,37 @@ def _publish_batch(
     places: list[int],
     policy: OverflowPolicy,
 ) -> Operation[dict[int, PublishReply]]:
-    deadline = None if policy.wait_s is None else monotonic() + policy.wait_s
+    deadline = math.inf if policy.wait_s is None else monotonic() + policy.wait_s
     replies: dict[int, PublishReply] = {}
-    while True:
+
+    def send(mode: str) -> Operation[None]:
         some = [messages[at] for at in places]
-        nonce = ONCE + some[0].id if policy.once else uuid4().hex
-        done: list[PublishReply] = yield publish(where[1], some, mode=policy.mode, nonce=nonce)
+        nonce = f"{ONCE}{some[0].id}:{some[0].channel}" if policy.once else uuid4().hex
+        done: list[PublishReply] = yield publish(where[1], some, mode=mode, nonce=nonce)
         replies.update(zip(places, done, strict=True))
-        places = [at for at in places if replies[at].full]
-        left_s = BLOCK_S if deadline is None else deadline - monotonic()
-        if not places or policy.mode != "wait" or left_s <= 0:
-            return replies
-        yield _wait_for_room(*where, messages[places[0]], left_s)
+        places[:] = [at for at in places if replies[at].full]
+
+    yield from send(policy.mode)
+    if not places or policy.mode != "wait":
+        return replies
+    mode = LOOP if _leads_back({messages[at].channel for at in places}) else policy.mode
+    if mode == LOOP:
+        yield from send(mode)
+    if places:
+        with waiting():
+            while places and (left_s := deadline - monotonic()) > 0:
+                yield _wait_for_room(*where, messages[places[0]], left_s)
+                yield from send(mode)
+    return replies
+
+
+def _leads_back(channels: set[str]) -> bool:
+    """Whether the caller handles a message that came through one of these channels.
+
+    Then the room that it would wait for may be taken by messages that wait for the caller.
+    """
+    claim = current_message_claim()
+    return claim is not None and not channels.isdisjoint(channels_passed(claim.message))
 
 
 def _wait_for_room(

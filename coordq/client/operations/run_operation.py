@@ -34,6 +34,8 @@ def run_operation(engine: Engine, operation: Operation[R]) -> R:
                 step = operation.send(reply)
     except StopIteration as stop:
         return stop.value  # type: ignore[no-any-return]
+    finally:
+        operation.close()
 
 
 async def run_operation_async(engine: AsyncEngine, operation: Operation[R]) -> R:
@@ -55,3 +57,5 @@ async def run_operation_async(engine: AsyncEngine, operation: Operation[R]) -> R
                 step = operation.send(reply)
     except StopIteration as stop:
         return stop.value  # type: ignore[no-any-return]
+    finally:
+        operation.close()

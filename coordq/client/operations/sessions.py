@@ -3,37 +3,45 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from itertools import count
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from uuid import uuid4
 
+from coordq.blocking_waits import waiting
 from coordq.bus import body as bodies
 from coordq.bus import session as session_calls
 from coordq.bus.channel import mailbox
 from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.message import encode_message
+from coordq.bus.message import Message, encode_message
+from coordq.bus.question_cycle import turn_of
 from coordq.bus.reply import Reply, read_reply, reply_address
 from coordq.bus.session import SentTurn, SessionRules
 from coordq.bus.session_view import SessionView, Turn
 from coordq.client.operations import bus, publish
 from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
+from coordq.client.request_reply import CycleDetector, ReplyCollector
 from coordq.clock import monotonic
 from coordq.engine import bus_keys, keys
+from coordq.engine.call import Call
 from coordq.errors import (
-    AskFailed,
     Conflict,
     InvalidMessage,
     InvalidOption,
+    SessionFull,
     SessionNotFound,
     WaitTimeout,
 )
+from coordq.hops import next_hop
 from coordq.ids import is_id, new_id, shard_of
 from coordq.names import check_name
 from coordq.number_validation import whole
+from coordq.repeats import digest
 from coordq.work.options import to_seconds
 
+T = TypeVar("T")
+CLEANUP_PAGE: Final = 25
 Participants = Iterable[str | tuple[str, str]] | Mapping[str, str]
 """Names, or names with roles."""
 OnPart = Callable[[Any], None]
@@ -45,7 +53,7 @@ NEGOTIATION: Final = (*OFFERS, "accept", "decline")
 class SessionSpeaker:
     """Who speaks in a session.
 
-    A handler that runs again uses the same nonces, so it repeats no turn.
+    A handler that says the same again uses the same nonces, so it repeats no turn.
     """
 
     session_id: str
@@ -54,11 +62,20 @@ class SessionSpeaker:
     """The same for all runs of a handler. "": nothing is repeated."""
     acting: str = ""
     """The stand-in that speaks for this agent, if one does."""
-    _nonces: count[int] = field(default_factory=lambda: count(1))
+    handles: Message | None = None
+    """The turn for which a listener runs."""
+    _said: dict[str, tuple[int, str]] = field(default_factory=dict)
+    """By recipients: how many turns this run has sent, and the hash of them all."""
 
-    def nonce(self) -> str:
-        """Returns the nonce for the next turn."""
-        return f"{self.key}:{next(self._nonces)}" if self.key else uuid4().hex
+    def nonce(self, kind: str, to: Sequence[str], body: Any) -> str:
+        """Returns the nonce for the next turn: its position, and its content."""
+        if not self.key:
+            return uuid4().hex
+        recipients = " ".join(sorted(to))
+        amount, before = self._said.get(recipients, (0, recipients))
+        content = digest(before, kind, body)
+        self._said[recipients] = amount + 1, content
+        return f"{self.key}:{amount + 1} {content}"
 
 
 def check_session(session_id: object) -> str:
@@ -113,7 +130,24 @@ def open_session(
     text = bodies.dump(about)
     if speaker.name:
         yield from bus.add_group(shards, ConsumerGroup(mailbox(speaker.name)), only_new=True)
-    yield session_calls.open_session(speaker.session_id, speaker.name, text, how, listed)
+    yield from _take_place(
+        session_calls.open_session(speaker.session_id, speaker.name, text, how, listed)
+    )
+
+
+def _take_place(call: Call[T]) -> Operation[T]:
+    """Opens or joins a session. If an agent has too many, closes those whose time is over."""
+    more = True
+    while True:
+        try:
+            result: T = yield call
+        except SessionFull as error:
+            if not more or "name" not in error.facts:
+                raise
+        else:
+            return result
+        page = yield session_calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE)
+        more = page.more or page.closed > 0
 
 
 def _speaker_name(speaker: SessionSpeaker) -> str:
@@ -132,10 +166,10 @@ def join(shards: int, speaker: SessionSpeaker, role: str, *, history: bool) -> O
         speaker.session_id
     )  # raises SessionNotFound before a mailbox is created
     yield from bus.add_group(shards, ConsumerGroup(mailbox(speaker.name)), only_new=True)
-    turn: int = yield session_calls.update_participants(
+    call = session_calls.update_participants(
         speaker.session_id, "j", speaker.name, role=role, history=history
     )
-    return turn
+    return (yield from _take_place(call))
 
 
 def leave(speaker: SessionSpeaker) -> Operation[int]:
@@ -168,7 +202,7 @@ def say(
     kind: str = "say",
     to: Sequence[str] = (),
     expected_turn: int | None = None,
-    answers: tuple[str, str] = ("", ""),
+    nonce: str = "",
     reply: bool = False,
     **envelope: Any,
 ) -> Operation[SentTurn]:
@@ -183,15 +217,15 @@ def say(
     message_id = new_id(shard)
     if reply:
         header["reply_to"] = reply_address(shard, message_id)
+    to = [check_name("agent", name) for name in to]
     made = encode_message(f"~{speaker.session_id}", body, id=message_id, **header)
     turn: SentTurn = yield session_calls.append_turn(
         speaker.session_id,
         speaker.name,
         made,
-        nonce=speaker.nonce(),
-        to=[check_name("agent", name) for name in to],
+        nonce=nonce or speaker.nonce(kind, to, body),
+        to=to,
         expected_turn=-1 if expected_turn is None else whole("expected_turn", expected_turn),
-        answers=answers,
     )
     return turn
 
@@ -209,56 +243,59 @@ def ask(
 
     Repeated after a crash it is the same question.
     """
-    sent: SentTurn = yield from say(speaker, body, kind="ask", to=[to], reply=True)
+    detector = CycleDetector("ask")
+    hop = next_hop(speaker.handles, to) if speaker.handles else {}
+    sent: SentTurn = yield from say(speaker, body, kind="ask", to=[to], reply=True, **hop)
+    collector = ReplyCollector(sent.id, to, limit_s, parts=on_part is not None)
     shard = shard_of(speaker.session_id)
     key = bus_keys.replies(keys.root(namespace, shard), sent.id)
-    deadline, after = monotonic() + limit_s, "0"
-    while True:
-        turns: tuple[SessionView, list[Turn]] = yield session_calls.get_session(
-            speaker.session_id, after=sent.turn, limit=session_calls.PAGE
-        )
-        for turn in turns[1]:
-            if turn.kind == "reply" and turn.message.correlation_id == sent.id:
-                # parts of it may not have been read yet
-                entries = yield RedisCommand(shard, ("XREAD", "STREAMS", key, after))
-                _take_parts(to, sent.id, entries, on_part)
-                return turn.body
-        block = min(BLOCK_S, deadline - monotonic())
-        if block <= 0:
-            raise WaitTimeout(
-                f"{to!r} did not answer turn {sent.turn} of session {speaker.session_id} within "
-                f"{limit_s:g} s.",
-                id=sent.id,
-            )
-        words = ("XREAD", "BLOCK", max(1, int(block * 1000)), "STREAMS", key, after)
-        entries = yield RedisCommand(shard, words, timeout_s=block)
-        last = _take_parts(to, sent.id, entries, on_part)
-        if last is not None:
-            return last.body
-        after = entries[0][1][-1][0].decode() if entries else after
+    deadline, after, read = monotonic() + limit_s, "0", sent.turn
+    with waiting():
+        while True:
+            for turn in (yield from transcript(speaker.session_id, read, None)):
+                read = turn.number
+                if (turn.kind, turn.speaker, turn.message.correlation_id) == ("reply", to, sent.id):
+                    # parts of it may not have been read yet
+                    entries = yield RedisCommand(shard, ("XREAD", "STREAMS", key, after))
+                    _take_parts(collector, entries, on_part)
+                    return turn.body
+            block = detector.block_s(min(BLOCK_S, deadline - monotonic()))
+            if block <= 0:
+                raise WaitTimeout(
+                    f"{to!r} did not answer turn {sent.turn} of session {speaker.session_id} "
+                    f"within {limit_s:g} s.",
+                    id=sent.id,
+                )
+            words = ("XREAD", "BLOCK", max(1, int(block * 1000)), "STREAMS", key, after)
+            entries = yield RedisCommand(shard, words, timeout_s=block)
+            if (last := _take_parts(collector, entries, on_part)) is not None:
+                return last.body
+            if entries:
+                after = entries[0][1][-1][0].decode()
+            else:
+                yield from detector.check((turn_of(speaker.session_id, to), mailbox(to)))
 
 
-def _take_parts(to: str, ask_id: str, entries: Any, on_part: OnPart | None) -> Reply | None:
+def _take_parts(collector: ReplyCollector, entries: Any, on_part: OnPart | None) -> Reply | None:
     """Passes on the parts of an answer. Returns the last one if it has come."""
     for _, fields in entries[0][1] if entries else []:
-        reply = read_reply(fields)
-        if reply is not None and reply.request_id == ask_id:
-            if reply.kind == "last":
-                return reply
-            _take_part(to, reply, on_part)
+        for part in collector.take(read_reply(fields)):
+            if part.kind == "last":
+                return part
+            if on_part is not None:
+                on_part(part.body)
     return None
 
 
-def _take_part(to: str, reply: Reply, on_part: OnPart | None) -> None:
-    if reply.kind == "error":
-        error = reply.body if isinstance(reply.body, dict) else {}
-        raise AskFailed(
-            f"{to!r} answered with an error: {error.get('message') or reply.body}",
-            error=reply.body,
-            by=reply.sender,
+def answer(speaker: SessionSpeaker, question: Turn, body: Any) -> Call[SentTurn]:
+    """Answers a question. Raises InvalidMessage if it was put to somebody else."""
+    name = _speaker_name(speaker)
+    if question.message.reply_to and question.to and name not in question.to:
+        raise InvalidMessage(
+            f"Turn {question.number} asks {', '.join(question.to)}, so {name!r} cannot answer it. "
+            "Use `say` to add something."
         )
-    if on_part is not None:
-        on_part(reply.body)
+    return session_calls.answer(question.message, body, name)
 
 
 def transcript(session_id: str, after: int, limit: int | None) -> Operation[list[Turn]]:
@@ -286,7 +323,8 @@ def next_turns(namespace: str, session_id: str, after: int) -> Operation[tuple[l
         if turns or ended:
             return turns, bool(turns) and (not ended or turns[-1].number < view.last_turn)
         words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, f"{view.last_turn}-0")
-        yield RedisCommand(shard, words, timeout_s=BLOCK_S)
+        with waiting():
+            yield RedisCommand(shard, words, timeout_s=BLOCK_S)
 
 
 def decide_offer(speaker: SessionSpeaker, kind: str, offer: int, body: Any) -> Operation[SentTurn]:
@@ -295,6 +333,11 @@ def decide_offer(speaker: SessionSpeaker, kind: str, offer: int, body: Any) -> O
     Raises Conflict, InvalidOption.
     """
     whole("offer", offer, 1)
+    nonce = speaker.nonce(kind, (), (offer, body))
+    if speaker.key:
+        # No session has so many turns: this only finds the decision of an earlier run.
+        with suppress(Conflict):
+            return (yield from say(speaker, body, kind=kind, expected_turn=2**31, nonce=nonce))
     while True:
         view, turns = yield session_calls.get_session(
             speaker.session_id, after=offer - 1, limit=session_calls.PAGE
@@ -312,6 +355,7 @@ def decide_offer(speaker: SessionSpeaker, kind: str, offer: int, body: Any) -> O
                 body,
                 kind=kind,
                 expected_turn=view.last_turn,
+                nonce=nonce,
                 correlation_id=turns[0].message.id,
             )
         except Conflict:
@@ -349,7 +393,7 @@ def list_sessions(shards: int, name: str, limit: int) -> Operation[list[SessionV
             page: list[SessionView] = yield session_calls.list_sessions(
                 shard, name, offset=offset, limit=want
             )
-            found += page
+            found += [view for view in page if not name or view.state == "open"]
             offset += len(page)
             if len(page) < session_calls.PAGE:
                 break

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeVar
 
+from coordq.blocking_waits import waiting
 from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
 from coordq.client.operations.operation import BLOCK_S, PAGE, Operation, RedisCommand, chunks
@@ -110,16 +111,17 @@ def wait_for_room(
     deadline = monotonic() + request.template.on_full_timeout_s
     shard = shard_of(request.id)
     space = keys.space(keys.root(namespace, shard), request.template.spec.queue)
-    while True:
-        left = deadline - monotonic()
-        if left <= 0:
-            last: EnqueueResult = yield make_call(request, on_full="reject")
-            return last
-        block = min(left, BLOCK_S)
-        yield RedisCommand(shard, ("BLPOP", space, blocking(block)), timeout_s=block)
-        result: EnqueueResult = yield make_call(request)
-        if not result.no_room:
-            return result
+    with waiting(request.template.spec.queue):
+        while True:
+            left = deadline - monotonic()
+            if left <= 0:
+                last: EnqueueResult = yield make_call(request, on_full="reject")
+                return last
+            block = min(left, BLOCK_S)
+            yield RedisCommand(shard, ("BLPOP", space, blocking(block)), timeout_s=block)
+            result: EnqueueResult = yield make_call(request)
+            if not result.no_room:
+                return result
 
 
 def enqueue_when_room(namespace: str, request: TaskRequest) -> Operation[EnqueueResult]:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Generic, TypeVar
 from uuid import uuid4
 
-from coordq.blocking_waits import check_may_wait
+from coordq.blocking_waits import check_may_wait, waiting
 from coordq.client.completion import CompletionKind
 from coordq.client.operations.operation import BLOCK_S
 from coordq.clock import monotonic
@@ -47,6 +47,7 @@ class CompletionWaiter(Generic[T]):
         """Yields the function that waits for an end that Redis reports to the mailbox."""
         yield partial(self._receive, subject)
 
+    @waiting()
     def _receive(self, subject: str, timeout: float | None) -> T:
         deadline = None if timeout is None else monotonic() + timeout
         shard, mailbox = shard_of(subject), self.mailbox

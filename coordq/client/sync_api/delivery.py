@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from uuid import uuid4
 
 from coordq.bus.message import Message
 from coordq.causal_clock import MissingMessage
@@ -22,12 +23,13 @@ if TYPE_CHECKING:
 class Delivery:
     """A received message. It is delivered again unless it is acknowledged in time."""
 
-    __slots__ = ("_prefetched", "_replies", "_subscription", "message")
+    __slots__ = ("_nonce", "_prefetched", "_replies", "_subscription", "message")
 
     def __init__(self, subscription: Subscription, prefetched: PrefetchedMessage) -> None:
         self._subscription = subscription
         self._prefetched = prefetched
         self._replies = 0
+        self._nonce = ""
         self.message: Message = prefetched.message
 
     @property
@@ -106,7 +108,10 @@ class Delivery:
 
     def _reply(self, body: Any, how: str, sender: str) -> None:
         self._replies += 1
-        self._subscription.reply(self.message, body, self._replies, how, sender)
+        self._nonce = self._nonce or uuid4().hex
+        self._subscription.reply(
+            self.message, body, self._replies, how, sender=sender, nonce=self._nonce
+        )
 
     def __repr__(self) -> str:
         return f"Delivery({self.topic!r}, {self.message.id!r}, {self.message.attempt=})"

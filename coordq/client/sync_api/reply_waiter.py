@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from uuid import uuid4
 
@@ -13,7 +13,6 @@ from coordq.client.operations.operation import BLOCK_S
 from coordq.clock import monotonic
 from coordq.engine import bus_keys, keys
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError
 
 
 class ReplyStream:
@@ -30,14 +29,14 @@ class ReplyStream:
         self._received: deque[Reply] = deque()
         self.was_read = False
 
-    def next(self, limit_s: float, too_late: Callable[[], CoordqError]) -> Reply:
-        """Waits for the next reply. Raises what `too_late` returns when none comes in time."""
+    def next(self, limit_s: float) -> Reply | None:
+        """Waits for the next reply; None when none comes in time."""
         deadline = monotonic() + limit_s
         self.was_read = True
         while not self._received:
             block_s = min(BLOCK_S, deadline - monotonic())
             if block_s <= 0:
-                raise too_late()
+                return None
             words = ("BLOCK", max(1, int(block_s * 1000)), "STREAMS", self.key, self._after)
             found = self._engine.execute(self.shard, "XREAD", *words, timeout_s=block_s)
             for entry, fields in found[0][1] if found else []:
@@ -55,7 +54,7 @@ class ReplyWaiter:
         self._engine = engine
 
     @contextmanager
-    def expect(self, question_id: str) -> Iterator[ReplyStream]:
+    def expect(self) -> Iterator[ReplyStream]:
         """Opens a stream for the replies to a question."""
         stream = ReplyStream(self._engine)
         try:

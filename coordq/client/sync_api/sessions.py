@@ -55,7 +55,7 @@ class Session(APIBase):
         expected_turn: the number that the last turn must have; else nothing is sent (Conflict).
         envelope: fields of a message, such as correlation_id, causation_id and schema.
 
-        A handler that runs again does not repeat the turns of its first run. Raises
+        A handler that runs again adds no turns as long as it says the same again. Raises
         SessionNotFound, SessionClosed, NotParticipant, NotYourTurn, SessionFull, Conflict,
         InvalidMessage, PayloadTooLarge.
         """
@@ -72,7 +72,8 @@ class Session(APIBase):
 
         on_part: is called with each part of an answer that is sent in parts.
 
-        Raises WaitTimeout, AskFailed, and the errors of `say`.
+        Raises WaitTimeout, AskFailed, QuestionCycle in a listener for which `to` waits itself,
+        AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
         """
         limit_s = sessions.positive_seconds("timeout", timeout)
         return self._run(
@@ -80,9 +81,8 @@ class Session(APIBase):
         )
 
     def reply(self, turn: Turn, body: Any, /) -> SentTurn:
-        """Answers a question that was asked in this session."""
-        nonce = self._speaker.nonce()
-        return self._engine.run(session_calls.answer(turn.message, body, self.agent, nonce=nonce))
+        """Answers a question of this session. Raises InvalidMessage if another agent was asked."""
+        return self._engine.run(sessions.answer(self._speaker, turn, body))
 
     # -- negotiate -----------------------------------------------------------------------------
 

@@ -185,9 +185,11 @@ class Subscription(APIBase):
         """Notes that a message was not handled and will come again."""
         self._buffer.returned(prefetched)
 
-    def reply(self, message: Message, body: Any, number: int, how: str, sender: str) -> None:
+    def reply(
+        self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
+    ) -> None:
         """Sends a reply. Raises InvalidMessage when the message is no question."""
-        group, nonce = self.group.name, uuid4().hex
+        group = self.group.name
         self._engine.run(
             reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)
         )

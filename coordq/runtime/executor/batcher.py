@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from coordq.background_tasks import BackgroundTasks
+from coordq.blocking_waits import current_claims
 from coordq.progress import Progress
 from coordq.runtime.executor.execution import Execution
 from coordq.runtime.executor.middleware_chain import MiddlewareChain
 from coordq.runtime.executor.outcomes import BatchResultCountMismatch
-from coordq.runtime.logs import current_claims
 from coordq.work.handlers.batch import Batch, collect_arguments
 from coordq.work.handlers.context import Context, ReporterProtocol
 

@@ -158,6 +158,7 @@ class ChildMain:
         settings = self._settings
         times = TimeAccounting()
         self._slots = Slots(self._claim_table, settings.concurrency, times=times)
+        blocking_waits.report_waits_to(self._slots.count_wait)
         self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
         self._clients = ContextClients(engine)
         agents = [*self._agents, builtin()]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -74,12 +74,20 @@ class ClaimFilter:
         )
         self.routes = join_routes(self._tasks + self._requirements)
 
-    def wakeup_keys(self, root: str) -> list[str]:
+    def routes_without(self, names: Collection[str]) -> str:
+        """`routes`, without those of tasks with these names."""
+        return join_routes(self._routes_without(names)) if names else self.routes
+
+    def _routes_without(self, names: Collection[str]) -> list[str]:
+        routes = self._tasks + self._requirements
+        return [route for route in routes if route.partition("@")[0] not in names]
+
+    def wakeup_keys(self, root: str, without: Collection[str] = ()) -> list[str]:
         """The keys to block on while nothing is ready: their entries wake this child."""
         return [
             keys.marker(root, queue, route)
             for queue, _ in self._queues
-            for route in (*self._tasks, *self._requirements, ANY_ROUTE)
+            for route in (*self._routes_without(without), ANY_ROUTE)
         ]
 
 

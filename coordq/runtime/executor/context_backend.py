@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property
 from typing import Any, Final, NoReturn, TypeVar
 
+from coordq.blocking_waits import while_blocked
 from coordq.client.operations import tasks
 from coordq.client.operations.operation import chunks
 from coordq.client.operations.run_operation import run_operation_async
@@ -41,6 +42,8 @@ GrownEdge = tuple[str, Edge]
 """(id of the task that waits, what it waits for)."""
 SPAWNED_TTL_S: Final = 86_400
 """How long the result of a spawned task without a flow is kept at least, by default."""
+BLOCKED_S: Final = 0.1
+"""A thread that waits longer, as for room in a queue, lets another one start."""
 STOPPED_S: Final = 5.0
 """How long a run that is being stopped is kept from going on."""
 
@@ -145,7 +148,11 @@ class ContextBackend:
                 " where hooks run: make the call in the handler."
             )
         try:
-            return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+            future = asyncio.run_coroutine_threadsafe(work, self._loop)
+            if concurrent.futures.wait([future], BLOCKED_S).done:
+                return future.result()
+            with while_blocked.get()():
+                return future.result()
         except concurrent.futures.CancelledError:
             raise asyncio.CancelledError from None
 

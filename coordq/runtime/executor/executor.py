@@ -20,6 +20,7 @@ from dataclasses import replace
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.blocking_waits import current_claims
 from coordq.durations import format_duration
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments
@@ -32,7 +33,7 @@ from coordq.runtime.executor.isolated_process import Isolation, run_isolated
 from coordq.runtime.executor.middleware_chain import MiddlewareChain
 from coordq.runtime.executor.outcomes import Chance
 from coordq.runtime.executor.thread_pool import ThreadPool
-from coordq.runtime.logs import FAILURE_LOGGER, claim_fields, current_claims
+from coordq.runtime.logs import FAILURE_LOGGER, claim_fields
 from coordq.terminal import printable
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.batch import SIZE_MAX

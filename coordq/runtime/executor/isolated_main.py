@@ -84,6 +84,7 @@ async def _run(
 ) -> TaskOutcome | None:
     claim = _claim(job)
     blocking_waits.served_namespaces.add(job["namespace"])
+    blocking_waits.wait_observer.set(lambda _, change, queue: pipe.send("wait", change, queue))
     clients: list[ContextClients] = []
     facts = _engine_facts(job)  # before the handler can change the environment or the folder
 

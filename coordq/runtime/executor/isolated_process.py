@@ -25,6 +25,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from coordq.blocking_waits import report_wait
 from coordq.errors import InvalidAgent
 from coordq.progress import read_progress
 from coordq.runtime import logs
@@ -152,6 +153,8 @@ async def _listen(
                 reporter.progress(claim, progress)
             case ["log", line]:
                 reporter.log(claim, line)
+            case ["wait", change, queue]:
+                report_wait(change, queue)
             case ["unloadable", text]:
                 raise InvalidAgent(text)
             case ["lost"]:

@@ -30,9 +30,11 @@ from typing import TYPE_CHECKING, Final
 from coordq.errors import (
     BlockingWait,
     CrossShardDependency,
+    HopLimitExceeded,
     InvalidArguments,
     InvalidLimit,
     PayloadTooLarge,
+    QuestionCycle,
     SpawnKeyReused,
 )
 from coordq.json_fields import read_json
@@ -180,7 +182,10 @@ def _final_reason(error: BaseException) -> str:
         return "deadline"
     if isinstance(error, _TooLarge):
         return "result-too-large"
-    if isinstance(error, CrossShardDependency | BlockingWait | SpawnKeyReused):
+    if isinstance(
+        error,
+        CrossShardDependency | BlockingWait | SpawnKeyReused | QuestionCycle | HopLimitExceeded,
+    ):
         return error.code
     return ""
 

@@ -3,11 +3,16 @@
 A slot belongs to a claim from the moment it is received until Redis has acknowledged its outcome.
 The loops of a task consumer never count a slot twice: the claim loop reserves free slots for its
 call, the commit loops ask for as many claims as they are about to free.
+
+A claim whose handler waits for room or for an answer stays in the claim table, which has spare rows
+for that, and counts for no slot.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from collections.abc import Collection
 from typing import Any
 
 from coordq.runtime.executor.time_accounting import TimeAccounting
@@ -44,8 +49,10 @@ class Slots:
     ) -> None:
         self._claim_table = claim_table
         self._times = times or TimeAccounting()
-        self._free = list(range(size - 1, -1, -1))
+        self._free = list(range(claim_table.slots - 1, -1, -1))
         self._reserved = 0
+        self._waits: dict[str, list[str]] = {}
+        """By member: for each wait of its handler the queue in which it needs room, or ""."""
         self.size = size
         self.active: dict[str, ActiveClaim] = {}
         """By member ("id|fence")."""
@@ -55,8 +62,34 @@ class Slots:
 
     @property
     def free(self) -> int:
-        """How many slots can be reserved."""
-        return len(self._free) - self._reserved
+        """How many slots can be reserved; negative when handlers have gone on after a wait."""
+        unused = self.size + len(self._waits) - len(self.active)
+        return min(unused, len(self._free)) - self._reserved
+
+    def count_wait(self, claim: Claim, change: int, queue: str) -> None:
+        """Note that a wait of a handler begins (1) or ends (-1); see `blocking_waits.waiting`."""
+        if claim.key not in self.active:
+            return
+        waits = self._waits.setdefault(claim.key, [])
+        if change > 0:
+            waits.append(queue)
+        else:
+            waits.remove(queue)
+        if not waits:
+            del self._waits[claim.key]
+        self.update_waiters()
+
+    def saturated_names(self) -> Collection[str]:
+        """Names of which as many tasks wait as there are slots: more of them would only wait, too.
+
+        Tasks of a queue in which somebody needs room do not count, since claiming makes that room.
+        """
+        if len(self._waits) < self.size:
+            return ()
+        full = {queue for waits in self._waits.values() for queue in waits}
+        claims = (self.active[member].claim for member in self._waits)
+        names = Counter(claim.name for claim in claims if claim.queue not in full)
+        return {name for name, amount in names.items() if amount >= self.size}
 
     @property
     def busy(self) -> bool:
@@ -93,11 +126,12 @@ class Slots:
         """Free a slot whose outcome was acknowledged. After the last, `update_waiters`."""
         self._claim_table.clear(active.slot)
         del self.active[active.claim.key]
+        self._waits.pop(active.claim.key, None)
         self._free.append(active.slot)
 
     def update_waiters(self) -> None:
         """Wake those who wait for a free slot, or until all are free."""
-        self._times.set_held(len(self.active))
+        self._times.set_held(min(self.size, len(self.active)))
         _set(self._room, self.free > 0)
         _set(self._empty, not self.busy)
 

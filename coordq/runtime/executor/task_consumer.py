@@ -151,7 +151,7 @@ class TaskConsumer:
             str(self._nonce),
             want,
             claim_filter.queue_order,
-            claim_filter.routes,
+            claim_filter.routes_without(self._slots.saturated_names()),
             self._context.lease_ms,
         )
 
@@ -201,9 +201,10 @@ class TaskConsumer:
     async def _block(self, connection: DedicatedConnection) -> None:
         """Wait for a wake-up. After a busy time old ones remain; each costs one empty claim."""
         if self._open:
-            wakeup_keys = self._claim_filter.wakeup_keys(self._root)
+            saturated = self._slots.saturated_names()
+            wakeup_keys = self._claim_filter.wakeup_keys(self._root, saturated)
             most_s = min(BLOCK_MAX_S, BLOCK_S * self._context.children)
-            timeout_s = most_s * random.uniform(0.9, 1.0)
+            timeout_s = CHECK_S if saturated else most_s * random.uniform(0.9, 1.0)
             await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
 
     # -- delayed tasks and probes --------------------------------------------------------------
@@ -277,7 +278,7 @@ class TaskConsumer:
         batch = self._next_batch()
         probes, self._probes = self._probes, []
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
-        want = self._claims_wanted(len(batch) + extra)
+        want = self._claims_wanted(len(batch) + extra + min(0, self._slots.free))
         self._claim_requested = False
         finished = None
         try:
@@ -298,7 +299,7 @@ class TaskConsumer:
                 answer.set_result(claims)
 
     def _claims_wanted(self, amount: int) -> int:
-        if not amount or not self._may_claim():
+        if amount <= 0 or not self._may_claim():
             return 0
         return self._context.limits.remaining(amount, started=self._context.runner.started)
 
@@ -362,6 +363,6 @@ class TaskConsumer:
             runner.times.add_waits(claimed.claims, claimed.claimed_ms)
             self._slots.update_waiters()
             self._context.on_start()
-            if claimed.more and self._open and self._slots.free:
+            if claimed.more and self._open and self._slots.free > 0:
                 self._request_claim()
         return amount

@@ -6,9 +6,11 @@ import json
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
 
 from coordq.bus.body import PACKED
 from coordq.bus.message import Message
+from coordq.bus.question_cycle import Hold, order_of, turn_of
 from coordq.bus.receive import EVENTS, ReceivedEntry
 from coordq.bus.session import reply_to
 from coordq.client.operations.sessions import SessionSpeaker
@@ -66,6 +68,7 @@ class MessageClaim:
     answered: bool = False
     """The final reply was sent."""
     _speaker: SessionSpeaker | None = None
+    _reply_nonce: str = ""
     crashes: int = 0
     version: int = 0
     has_checkpoint: bool = False
@@ -77,12 +80,13 @@ class MessageClaim:
         if self._speaker is None and self.message.turn:
             name, session_id = self.entry.received.group[1:], self.message.channel[1:]
             self._speaker = SessionSpeaker(
-                session_id, name, key=self.id, acting=self.listener.agent.name
+                session_id, name, key=self.id, acting=self.listener.agent.name, handles=self.message
             )
         return self._speaker
 
     def reply(self, body: Any, how: str) -> Call[Any]:
         """Make a reply. how: part, last or error. Raises InvalidMessage, PayloadTooLarge."""
+        self._reply_nonce = self._reply_nonce or uuid4().hex
         call = reply_to(
             self.message,
             body,
@@ -90,11 +94,26 @@ class MessageClaim:
             number=self.replies + 1,
             kind=how,
             sender=self.listener.agent.name,
-            nonce=f"{self.id}:{self.attempt}:{self.replies + 1}",
+            nonce=self._reply_nonce,
         )
         self.replies += 1
         self.answered = how != "part"
         return call
+
+    def holds(self) -> list[Hold]:
+        """What questions of others have to wait for while this handler runs."""
+        listener, message, group = self.listener, self.message, self.entry.received.group
+        members = [one for one in listener.agent.listeners.values() if one.group == listener.group]
+        holds = [Hold(message.id)] if self.needs_reply else []
+        if message.turn:
+            holds.append(Hold(turn_of(message.channel[1:], group[1:])))
+        elif any(one.ordered for one in members):
+            holds.append(Hold(order_of(message.channel)))
+        if listener.concurrency:
+            channel = group if listener.reads_mailbox else message.channel
+            others = tuple(one.kind for one in members if one.kind != listener.kind)
+            holds.append(Hold(channel, listener.concurrency, listener.kind, others))
+        return holds
 
     @property
     def needs_reply(self) -> bool:
@@ -108,8 +127,8 @@ class MessageClaim:
 
     @property
     def handled_by(self) -> str:
-        """Group and listener: several groups may handle the same message, each with its replies."""
-        return f"{self.entry.received.group} {self.listener.name}"
+        """Group, listener and channel: each may see the same id, and sends its own messages."""
+        return f"{self.entry.received.group} {self.listener.name} {self.message.channel}"
 
     @property
     def fence(self) -> int:

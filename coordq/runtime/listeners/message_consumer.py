@@ -19,6 +19,7 @@ from coordq.bus.message import Message
 from coordq.bus.receive import EVENTS, ReceivedEntry
 from coordq.bus.session import SYSTEM, reply_to
 from coordq.client.prefetch_buffer import UNREADABLE, read_messages
+from coordq.client.request_reply import PASSED_ON
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import CoordqError
@@ -254,6 +255,9 @@ class MessageConsumer:
                 await self._engine.run(one.reply(read_json(outcome.body), "last"))
             elif outcome.kind == "failed":
                 error = {"code": "failed", "message": _reason(outcome)}
+                cause = read_json(outcome.body)
+                if cause["reason"] in PASSED_ON:
+                    error = {"code": cause["reason"], "message": cause["message"]}
                 await self._engine.run(one.reply(error, "error"))
         except CoordqError as error:
             _log.warning("message %s (%s) could not be answered: %s", one.id, one.name, error)

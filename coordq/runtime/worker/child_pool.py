@@ -29,6 +29,7 @@ from coordq.runtime.worker.ipc import Message
 from coordq.runtime.worker.settings import CLAIMANTS, WorkerSettings
 from coordq.runtime.worker.shared_claim_table import (
     BUCKETS,
+    SPARE_ROWS,
     ClaimRecord,
     CounterField,
     Histogram,
@@ -126,7 +127,7 @@ class ChildPool:
         if self.closing:
             return
         claim_table = SharedClaimTable.create(
-            slots=self._settings.concurrency, shards=self._engine.shards
+            slots=3 * self._settings.concurrency + SPARE_ROWS, shards=self._engine.shards
         )
         for shard, moment_ns in enumerate(self._confirmed):
             claim_table.confirm(shard, moment_ns)

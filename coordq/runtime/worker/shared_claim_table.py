@@ -29,6 +29,8 @@ from zlib import crc32
 
 SLOT_SIZE: Final = 64
 MEMBER_MAX: Final = 50
+SPARE_ROWS: Final = 256
+"""For tasks that wait and count for no slot; there are two more rows for each slot."""
 READ_TRIES: Final = 4
 BUCKETS: Final = 48
 """Buckets of a histogram; the last counts what takes more than 2**46 microseconds, two years."""

@@ -142,7 +142,7 @@ class DurableContext:
 
         async def save(backend: ContextBackendProtocol) -> None:
             await backend.checkpoint(self._claim, self._waits_of_run().with_occurrences(body))
-            self._waits_of_run().state = read_json(body)  # as a later run will find it
+            self._waits_of_run().set_state(read_json(body))  # as a later run will find it
 
         return self._run_on_backend("checkpoint", save)
 

@@ -10,10 +10,12 @@ from __future__ import annotations
 from typing import Any, Final
 
 from coordq.errors import CoordqError, InvalidOption
+from coordq.hops import MAX_HOPS, next_hop
 from coordq.names import TRACEPARENT, check_key, check_name
+from coordq.number_validation import whole
 from coordq.work.handlers.wait_state import Waits
 
-_RESERVED: Final = ("sender", "causation_id", "id", "once")
+_RESERVED: Final = ("sender", "causation_id", "id", "once", "hops", "via")
 """Options that follow from the agent and from what it handles, so a handler cannot set them."""
 ASK_S: Final = 30.0
 
@@ -44,7 +46,7 @@ class MessagingContext:
     def session(self) -> Any:
         """The session of the message: `ctx.session.say(...)` and more.
 
-        A run that is repeated says nothing twice: its turns are recognised by their order. Raises
+        A run that is repeated says nothing twice: its turns are recognised as in `publish`. Raises
         CoordqError outside a session.
         """
         speaker = getattr(self._claim, "session_speaker", None)
@@ -74,17 +76,22 @@ class MessagingContext:
         (`causation_id`), and continues its correlation and trace; if it has no correlation, the id
         of the flow, message or task is used. options: as of `client.bus.publish`, without these.
 
-        A run that is repeated within five minutes publishes nothing twice: messages to one topic
-        are recognised by their order. So publish the same ones in the same order, or give each a
-        `key`. Later they are published again, with the same ids. In a batch, `ctx.tasks[n].publish`
-        belongs to one task; the context of the batch publishes every time.
+        A run that is repeated within five minutes publishes nothing twice. A repeat is what says
+        the same again: the same body, kind and schema, after the same messages to that topic. From
+        the first difference on, all are new. Later, repeats are published again, with the same ids.
+        In a batch, `ctx.tasks[n].publish` belongs to one task; the context of the batch publishes
+        every time.
 
-        Raises as `client.bus.publish`, such as TopologyDenied.
+        key: publishes only the first message with this key, whatever its body and its position.
+        max_hops: how many messages in a row may have led to this one. Default: 100.
+
+        Raises HopLimitExceeded, which is not retried, and as `client.bus.publish`.
         """
-        envelope = self._envelope(options)
+        envelope = self._envelope(topic, options)
         check_key(key)
         if not self._tasks:
-            envelope |= {"id": self._message_id(topic, key), "once": True}
+            content = body, options.get("kind"), options.get("schema")
+            envelope |= {"id": self._message_id(topic, key, content), "once": True}
         return self.client.bus.publish(topic, body, **envelope)
 
     def send(self, agent: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
@@ -95,13 +102,14 @@ class MessagingContext:
         """Ask an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
 
         The envelope is that of `publish`. A run that is repeated asks again; `ctx.session.ask` does
-        not. Raises as `client.bus.ask`: WaitTimeout, AskFailed, AgentNotFound, GroupNotFound,
-        TopologyDenied.
+        not. The handler holds no slot while it waits. Raises QuestionCycle and HopLimitExceeded,
+        which are not retried, and as `client.bus.ask`.
         """
-        return self.client.bus.ask(to, body, timeout=timeout, **self._envelope(options))
+        return self.client.bus.ask(to, body, timeout=timeout, **self._envelope(to, options))
 
-    def _envelope(self, options: dict[str, Any]) -> dict[str, Any]:
+    def _envelope(self, to: str, options: dict[str, Any]) -> dict[str, Any]:
         """The options of the caller, and those that follow from the run. Raises InvalidOption."""
+        max_hops = whole("max_hops", options.pop("max_hops", MAX_HOPS), 1, 1_000_000)
         for option in _RESERVED:
             if option in options:
                 raise InvalidOption(
@@ -113,6 +121,8 @@ class MessagingContext:
         envelope = {"sender": self.agent}
         if not self._tasks:
             envelope |= self._origin()
+        if self.message is not None:
+            envelope |= next_hop(self.message, to, max_hops)
         return {option: value for option, value in envelope.items() if value} | options
 
     def _origin(self) -> dict[str, str]:
@@ -130,9 +140,9 @@ class MessagingContext:
             else "",  # the producer may have sent anything
         }
 
-    def _message_id(self, topic: str, key: str) -> str:
-        """An id that is the same in each run, and differs between handlers of one message."""
-        position = f"={key}" if key else self._waits_of_run().key(f"publish {topic}")
+    def _message_id(self, topic: str, key: str, content: object) -> str:
+        """An id that is the same for a repeat, and differs between handlers of one message."""
+        position = f"={key}" if key else self._waits_of_run().next_message(str(topic), content)
         listener = self._waits_of_run().in_round(getattr(self._claim, "handled_by", ""))
         found: str = self.client.bus.derive_id(topic, self._claim.id, f"{listener}\0{position}")
         return found

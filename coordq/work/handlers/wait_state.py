@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
 from coordq.json_fields import JSONFields, read_json
+from coordq.repeats import digest
 from coordq.stored_data import check_shape
 from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.control_exceptions import Suspended
@@ -72,7 +73,9 @@ class Waits:
         "_asked",
         "_checkpointed",
         "_counts",
+        "_published",
         "_saved",
+        "_state_digest",
         "state",
         "state_was_read",
         "suspended_by",
@@ -83,14 +86,31 @@ class Waits:
         self._counts: Counter[str] = Counter()
         self._asked: Counter[str] = Counter()
         self._checkpointed = dict(self._saved.occurrences)
-        self.state: Any = self._saved.state
+        self.set_state(self._saved.state)
         self.state_was_read = False
         """Whether the handler knows its checkpoint, and so may leave out what came before it."""
+        self._published: dict[tuple[str, str], str] = {}
+        """By topic and checkpoint: the hash of all that the run has published without a key."""
         self.suspended_by: Suspended | None = None
         """The wait that ended the run, although the handler may not have noticed."""
 
+    def set_state(self, state: Any) -> None:
+        """Take over the last checkpoint."""
+        self.state: Any = state
+        self._state_digest = "" if state is None else digest(state)
+
+    def next_message(self, topic: str, content: object) -> str:
+        """A hash of a message and of those before it to that topic.
+
+        A handler that reads its checkpoint may skip messages, so only those since then count.
+        """
+        since = self._state_digest if self.state_was_read else ""
+        found = digest(self._published.get((topic, since), since), content)
+        self._published[topic, since] = found
+        return found
+
     def key(self, kind: str, given: str = "") -> str:
-        """The key of the next spawn or publish: the given one, or one by order."""
+        """The key of the next spawn: the given one, or one by order."""
         if given:
             return given
         self._counts[kind] += 1

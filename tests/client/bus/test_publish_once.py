@@ -111,7 +111,7 @@ def test_an_id_is_remembered_for_five_minutes(client: Client, messages: Subscrip
     one = new_id()
     client.bus.publish("t.x", 1, id=one, once=True)
 
-    key = bus_keys.call_nonce(keys.root(client.namespace, 0), f"!{one}")
+    key = bus_keys.call_nonce(keys.root(client.namespace, 0), f"!{one}:t.x")
     left_ms = client.engine.execute(0, "PTTL", key)
     assert 60_000 < left_ms <= 300_000
     client.engine.execute(0, "DEL", key)

@@ -77,7 +77,7 @@ AGENTS = """
 
     @ada.on("fragile")
     async def dies(ctx: Context, body: str) -> None:
-        await ctx.publish("said.before", ctx.attempt)
+        await ctx.publish("said.before", 1)
         note("fragile", os.getpid())
         while not Path(body).exists():
             await asyncio.sleep(0.02)

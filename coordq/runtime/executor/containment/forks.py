@@ -18,7 +18,7 @@ from contextlib import nullcontext
 from types import FrameType
 from typing import Any, Final, NoReturn
 
-from coordq.blocking_waits import while_blocked
+from coordq.blocking_waits import wait_observer, while_blocked
 from coordq.runtime.executor.containment import event_loop
 from coordq.runtime.executor.containment.process_exit import flush_output
 from coordq.terminal import traceback_lines, write_lines
@@ -57,6 +57,7 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
             _reset_signals(signals)
             _close_sockets()
             while_blocked.set(nullcontext)  # or a wait would run the worker's queued handlers here
+            wait_observer.set(None)
             _exit_on_return(sys._getframe().f_back)  # noqa: SLF001 - documented, despite its name
         unblock()
 

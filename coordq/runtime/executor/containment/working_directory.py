@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from coordq.runtime.logs import current_claims
+from coordq.blocking_waits import current_claims
 
 _log: Final = logging.getLogger("coordq.worker")
 

@@ -1,0 +1,59 @@
+"""Finds listeners that wait for each other's answers, in a wait-for graph on the first shard."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from coordq.engine.call import Argument, Call
+
+
+class Hold(NamedTuple):
+    """Something that a running listener has, and that a question may need."""
+
+    name: str
+    """The id of the question that it answers, `turn_of`, `order_of`, or the channel of a listener
+    with a `concurrency` of its own."""
+    limit: int = 1
+    """How many runs can have it at once."""
+    only_kind: str = ""
+    """Only questions of this kind need it; "": all but those of `other_kinds`."""
+    other_kinds: Sequence[str] = ()
+
+
+class QuestionWait(NamedTuple):
+    """A listener's wait for one answer."""
+
+    id: str
+    """From `new_id`: the newest wait of a circle is refused."""
+    agent: str
+    run: str
+    """Identifies the run of the listener, which may wait for several answers."""
+    kind: str
+    needs: Sequence[str]
+    """Names of holds."""
+
+
+def turn_of(session_id: str, participant: str) -> str:
+    """The name of the hold of a participant, who handles one turn of a session at a time."""
+    return f"~{session_id}@{participant}"
+
+
+def order_of(channel: str) -> str:
+    """The name of the hold of an ordered group, which handles one message at a time."""
+    return f"={channel}"
+
+
+def find_question_cycle(
+    wait: QuestionWait, holds: Sequence[Hold], since_ms: int = 0
+) -> Call[tuple[int, list[str]]]:
+    """Record a wait. Returns `since_ms` for the next call, and the agents of its circle, if any."""
+    args: list[Argument] = [since_ms]
+    args += (json.dumps(wait._asdict() | hold._asdict()) for hold in holds)
+    return Call(
+        "bus/find_question_cycle",
+        0,
+        tuple(args),
+        lambda reply: (int(reply[0]), [agent.decode() for agent in reply[1]]),
+    )

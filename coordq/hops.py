@@ -1,0 +1,32 @@
+"""Counts the messages that cause each other, so that an endless exchange ends."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from coordq.errors import HopLimitExceeded
+
+MAX_HOPS: Final = 100
+VIA_MAX: Final = 200
+"""Characters, as for every text of an envelope."""
+
+
+def channels_passed(message: Any) -> list[str]:
+    """The last channels on the way of a message, each once; its own comes last."""
+    return [*(one for one in message.via.split() if one != message.channel), message.channel]
+
+
+def next_hop(message: Any, to: str, max_hops: int = MAX_HOPS) -> dict[str, Any]:
+    """Fields of the envelope for what a listener sends. Raises HopLimitExceeded.
+
+    message: the one that the listener handles.
+    """
+    channels = channels_passed(message)
+    if message.hops >= max_hops:
+        raise HopLimitExceeded(
+            f"The limit of {max_hops} hops is reached: {' -> '.join(channels)} -> {to}. Let a "
+            "listener end the exchange, or pass a larger max_hops=."
+        )
+    while len(via := " ".join(channels)) > VIA_MAX:
+        del channels[0]
+    return {"hops": message.hops + 1, "via": via}

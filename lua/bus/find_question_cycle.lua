@@ -1,0 +1,109 @@
+--[[
+bus/find_question_cycle: records that a listener waits for an answer, and finds out whether it waits for itself.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  since_ms  what the first call for this wait has returned; 0 in that call
+ARGV[2...]         JSON for each thing that the listener holds: the fields of QuestionWait and of Hold
+
+Returns  {since_ms, {agent, ...}}: the circle from this agent back to it, or none. With a circle the wait is removed,
+         so that no other wait of it is refused.
+
+ZSET bus:question-waits:<hold>: that JSON -> when the wait was last confirmed. Askers confirm at least every second.
+Only older waits count that were confirmed after this one began, so a wait that has ended or whose process was killed
+needs no removal. At most 200 waits are read.
+]]
+--- @include lib/clock
+local FRESH_MS, KEPT_MS, left = 3000, 10000, 200
+local prefix, moment = KEYS[1] .. 'bus:question-waits:', string.format('%.0f', now)
+for at = 2, #ARGV do
+  local key = prefix .. cjson.decode(ARGV[at]).name
+  redis.call('ZADD', key, moment, ARGV[at])
+  local old = redis.call('ZCOUNT', key, '-inf', string.format('%.0f', now - KEPT_MS))
+  if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, left) - 1) end
+  redis.call('PEXPIRE', key, KEPT_MS)
+end
+if ARGV[1] == '0' then return { moment, {} } end
+local mine = cjson.decode(ARGV[2])
+local fresh = string.format('%.0f', math.max(tonumber(ARGV[1]), now - FRESH_MS))
+local waits, stuck, holders = { mine }, { [mine.id] = true }, {}
+
+-- Returns a stored wait if its hold delays questions of this kind; fails for what coordq did not write.
+local function read_holder(text, kind)
+  local wait = cjson.decode(text)
+  assert(wait.limit > 0 and wait.run .. wait.agent .. wait.kind .. table.concat(wait.needs))
+  for _, other in ipairs(wait.other_kinds) do
+    if other == kind then return nil end
+  end
+  return wait.id <= mine.id and (wait.only_kind == '' or wait.only_kind == kind) and wait
+end
+
+-- Returns the waits of those who have a hold, and adds new ones to `waits`.
+local function holders_of(name, kind)
+  local found = holders[name .. ' ' .. kind]
+  if found then return found end
+  found = {}
+  holders[name .. ' ' .. kind] = found
+  if left == 0 then return found end
+  for _, text in ipairs(redis.call('ZRANGEBYSCORE', prefix .. name, fresh, '+inf', 'LIMIT', 0, left)) do
+    left = left - 1
+    local readable, wait = pcall(read_holder, text, kind)
+    if readable and wait then
+      found[#found + 1] = wait
+      if not stuck[wait.id] then waits[#waits + 1], stuck[wait.id] = wait, true end
+    end
+  end
+  return found
+end
+
+-- Whether stuck runs have all of a hold.
+local function is_exhausted(list)
+  local runs, amount = {}, 0
+  for _, wait in ipairs(list) do
+    if stuck[wait.id] and not runs[wait.run] then runs[wait.run], amount = true, amount + 1 end
+    if amount >= wait.limit then return true end
+  end
+  return false
+end
+
+for _, wait in ipairs(waits) do -- grows meanwhile
+  for _, name in ipairs(wait.needs) do holders_of(name, wait.kind) end
+end
+
+-- All count as stuck at first. A wait that needs no exhausted hold will end, which may free others.
+repeat
+  local changed = false
+  for _, list in pairs(holders) do list.exhausted = nil end
+  for at = #waits, 1, -1 do
+    local wait, blocked = waits[at], false
+    for _, name in ipairs(wait.needs) do
+      local list = holders_of(name, wait.kind)
+      if list.exhausted == nil then list.exhausted = is_exhausted(list) end
+      blocked = blocked or list.exhausted
+    end
+    if stuck[wait.id] and not blocked then stuck[wait.id], changed = false, true end
+  end
+  if not stuck[mine.id] then return { ARGV[1], {} } end
+until not changed
+
+-- The shortest way back. There is none for a wait that is only behind a circle of others.
+local reached = { mine }
+for _, wait in ipairs(reached) do -- grows meanwhile
+  if wait ~= mine and wait.id == mine.id then
+    local cycle, step = {}, wait
+    while step do
+      table.insert(cycle, 1, step.agent)
+      step = step.asker
+    end
+    for at = 2, #ARGV do redis.call('ZREM', prefix .. cjson.decode(ARGV[at]).name, ARGV[at]) end
+    return { ARGV[1], cycle }
+  end
+  for _, name in ipairs(wait.needs) do
+    local list = holders_of(name, wait.kind)
+    for _, holder in ipairs(list.exhausted and list or {}) do
+      if stuck[holder.id] then reached[#reached + 1], holder.asker = holder, wait end
+    end
+    list.exhausted = false -- visited
+  end
+end
+return { ARGV[1], {} }
