@@ -38,6 +38,8 @@ class DeadMessage(JSONFields):
     deliveries: int
     header: bytes
     body: bytes
+    traceback: str = ""
+    """Where its listener raised the last exception, up to 8 KiB; "" without one."""
 
     @property
     def at_ms(self) -> int:
@@ -86,6 +88,7 @@ def _read_dead_message(shard: int, entry: str, fields: list[bytes]) -> DeadMessa
         count_or_zero(deliveries),
         values.get(b"h", b""),
         values.get(b"b", b""),
+        text(b"t"),
     )
 
 

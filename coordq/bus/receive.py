@@ -15,6 +15,15 @@ from coordq.stored_data import count_or_zero
 BATCH_MAX: Final = 500
 EVENTS: Final = "e"
 """The place of events of coordq, which are in the event stream of the shard."""
+SUSPECT: Final = "s"
+"""A message that was held in crashes runs alone, so that the next crash is its own."""
+CRASHED: Final = "c"
+"""A suspect whose process has crashed while it ran alone."""
+TRACEBACK_SEPARATOR: Final = "\x1f"
+"""In the reason of a settlement, a traceback may follow this character."""
+
+ListenerLimits = dict[str, dict[str, int]]
+"""By group and route: how many messages each listener of a worker has room for."""
 
 
 class ReceivedEntry(NamedTuple):
@@ -34,6 +43,10 @@ class ReceivedEntry(NamedTuple):
     expires_ms: int = 0
     channel: str = ""
     """The original channel of a requeued dead letter; "" if it is that of `place`."""
+    suspicion: str = ""
+    """For workers: SUSPECT, CRASHED or ""."""
+    tried: tuple[str, ...] = ()
+    """For workers: the routes of the listeners that could not read it."""
 
     def message(self) -> Message:
         """The message. Raises ValueError if coordq did not write it."""
@@ -62,7 +75,10 @@ class Settlement:
     """The outcome of messages of one group from one place."""
 
     verdict: str
-    """a (acknowledged), n (rejected), r (returned, which is no delivery) or d (dead letter)."""
+    """a (acknowledged), n (rejected), r (returned, which is no delivery) or d (dead letter).
+
+    Workers also use p (returned and parked for a listener) and s (a suspect begins to run).
+    """
     group: str
     place: str
     entries: tuple[tuple[str, int], ...]
@@ -70,7 +86,7 @@ class Settlement:
     delay_ms: int = 0
     """For n: time until the redelivery."""
     reason: str = ""
-    """For d, and for n after the last delivery: the reason of the dead letter."""
+    """For d, and for n after the last delivery: the reason of the dead letter. For p: where to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +111,8 @@ def ack_and_receive(
     nonce: str,
     settlements: Sequence[Settlement] = (),
     is_first_call: bool = False,
+    listener_limits: ListenerLimits | None = None,
+    interrupt_wait: bool = False,
 ) -> Call[ReceiveResult]:
     """Settle messages, and receive up to `limit` (0 to 500) new ones for some groups.
 
@@ -102,13 +120,17 @@ def ack_and_receive(
     this is its first call; then messages that an earlier process of that name held are redelivered
     at once.
     nonce: new for every call, and the same if a call is repeated.
+    listener_limits: given by workers, for all groups. interrupt_wait: wake that worker's waiter.
     """
+    lines = [" ".join(groups)]
+    if listener_limits is not None:
+        lines += (str(int(interrupt_wait)), *(_limits_line(listener_limits[one]) for one in groups))
     args: list[Argument] = [
         consumer,
         nonce,
         min(limit, BATCH_MAX),
         int(is_first_call),
-        " ".join(groups),
+        "\n".join(lines),
     ]
     for each in settlements:
         ids, numbers = zip(*each.entries, strict=True)
@@ -116,6 +138,10 @@ def ack_and_receive(
         args += (each.verdict, each.group, each.place, how)
         args += (" ".join(map(str, numbers)), len(ids), *ids)
     return Call("bus/ack_and_receive", shard, tuple(args), _read_result)
+
+
+def _limits_line(routes: dict[str, int]) -> str:
+    return str(max(routes.values())) + "".join(f" {name} {room}" for name, room in routes.items())
 
 
 def settle_all(verdict: str, given: Sequence[ReceivedEntry], **more: Any) -> list[Settlement]:
@@ -137,7 +163,7 @@ def _read_result(reply: Any) -> ReceiveResult:
     at = 0
     while at < len(words):
         group, place, *numbers = words[at].decode().split(" ")
-        attempt, amount, width = map(int, numbers)
+        attempt, amount, width = map(int, numbers[:3])
         end = at + 1 + width * amount
         ids, headers, bodies, *details = (
             words[at + 1 + column : end : width] for column in range(width)
@@ -148,6 +174,9 @@ def _read_result(reply: Any) -> ReceiveResult:
             )
             for entry, header, body in zip(ids, headers, bodies, strict=True)
         ]
+        for note in numbers[3:]:
+            tried = tuple(filter(None, note[1:].split(",")))
+            batch = [one._replace(suspicion=note[0].strip("-"), tried=tried) for one in batch]
         given += map(_with_details, batch, *details) if details else batch
         at = end
     return ReceiveResult(
@@ -163,6 +192,11 @@ def _with_details(given: ReceivedEntry, details: bytes) -> ReceivedEntry:
     expires, _, channel = details.decode(errors="replace").partition(" ")
     expires_ms = count_or_zero(expires)
     return given._replace(expires_ms=expires_ms, channel=channel)
+
+
+def extend_consumer(shard: int, consumer: str, *, keep_s: float) -> Call[int]:
+    """Extend all messages that a consumer holds. keep_s: its longest visibility time."""
+    return Call("bus/extend_consumer", shard, (consumer, round(keep_s * 1000)), int)
 
 
 def extend_visibility(shard: int, consumer: str, held: Sequence[ReceivedEntry]) -> Call[int]:

@@ -78,6 +78,31 @@ def marker(root: str, group: str) -> str:
     return f"{root}bus:marker:{group}"
 
 
+def parked(root: str, group: str, route: str) -> str:
+    """Messages that wait for one listener: ZSET, expires, see lua/lib/listener_delivery.lua."""
+    return f"{root}bus:parked:{group}|{route}"
+
+
+def delivery_notes(root: str, group: str) -> str:
+    """Crashes and routes of a group's messages: HASH, expires."""
+    return f"{root}bus:delivery-notes:{group}"
+
+
+def group_versions(root: str, group: str) -> str:
+    """A group's settings and listeners in each version of the code: HASH, expires."""
+    return f"{root}bus:group-versions:{group}"
+
+
+def group_members(root: str, group: str, version: str) -> str:
+    """The workers that run a version of a group: ZSET, score = until when, expires."""
+    return f"{root}bus:group-members:{group}|{version}"
+
+
+def consumer_extended(root: str, consumer: str) -> str:
+    """When a worker last extended all messages of a blocked child: STRING, expires."""
+    return f"{root}bus:consumer-extended:{consumer}"
+
+
 def consumers(root: str, group: str) -> str:
     """Consumers of a group and when each joined: HASH."""
     return f"{root}bus:consumers:{group}"

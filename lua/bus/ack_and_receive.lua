@@ -7,13 +7,15 @@ ARGV[1]  consumer  its name, the same after a restart
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
 ARGV[3]  want      how many messages at most, 0 to 500
 ARGV[4]  join      1 for the first call of a process: what its predecessor held is delivered again at once
-ARGV[5]  groups    "group group ...": whose messages it wants, in order of preference
+ARGV[5]  groups    "group group ...": whose messages it wants, in order of preference. A worker adds lines: 1 to
+                   interrupt its own wait for markers, else 0; then for each group "<want> <route> <want> ...": how
+                   many messages at most, and how many parked ones for each listener (see lib/listener_delivery)
 ARGV[6...]         settled messages, for one group and stream each:
          verdict   a acknowledged | n not acknowledged | r returned unhandled, which does not count as a
-                   delivery | d dead letter
+                   delivery | d dead letter | p returned and parked | s a suspect begins to run alone
          group, stream   a stream is <lane><channel>, see lib/channel
          how       a: bytes of h and b of all of them; else "<delay_ms> <reason>": n: how long until it is
-                   delivered again; d, and n after the last delivery: why it is a dead letter
+                   delivered again; d, and n after the last delivery: why it is a dead letter; p: "<route> <tried>"
          numbers   "number number ...", one for each entry: a: its size, bytes of h and b; else which delivery
                    it was, as `attempt` said
          amount    how many ids of entries follow, 1 to 500
@@ -22,7 +24,7 @@ Returns  {batches, next_due_ms, more, missing}
          batches      flat: "<group> <stream> <attempt> <amount> <width>", and for each of so many entries: id,
                       header, body, and if the width is 4 "<expires_ms or nothing> <channel, if it was
                       requeued>". A stream that begins with e holds events, with the text of lib/event as body;
-                      ebus.gap: some events were missed
+                      ebus.gap: some events were missed. For a worker " <state><tried>" may follow the width
          next_due_ms  from now until a held message is delivered again, -1 when there is none
          more         1 when there may be more for this consumer right now
          missing      groups that do not exist
@@ -38,9 +40,12 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/acknowledge
+--- @include lib/listener_delivery
 local REMEMBERED_MS, WANT_MAX, NOBODY = 60000, 500, '-'
 local consumer, left = ARGV[1], tonumber(ARGV[3])
 local batches, receipts = {}, { ARGV[2] }
+local group_names, interrupt, limits = string.match(ARGV[5], '^([^\n]*)\n?(%d?)(.*)$')
+local is_worker = interrupt ~= ''
 
 local function have_only_body(entries)
   for _, entry in ipairs(entries) do
@@ -63,10 +68,11 @@ local function split_fields(fields)
 end
 
 -- Adds to one flat list, because Redis sends each nested list in a packet of its own.
-local function add_batch(group, stream, attempt, entries)
+local function add_batch(group, stream, attempt, entries, note)
   local at, plain = #batches + 1, have_only_body(entries)
   local width = plain and 3 or 4
   batches[at] = group .. ' ' .. stream .. ' ' .. attempt .. ' ' .. #entries .. ' ' .. width
+  if note and is_worker then batches[at] = batches[at] .. ' ' .. note.state .. note.tried end
   for _, entry in ipairs(entries) do
     local fields = entry[2]
     batches[at + 1] = entry[1]
@@ -87,7 +93,8 @@ local function repeat_reply()
     for _, pending_entry in ipairs(redis.call('XPENDING', stream_key(stream), group, first, last, WANT_MAX,
       consumer)) do
       local entry = redis.call('XRANGE', stream_key(stream), pending_entry[1], pending_entry[1])[1]
-      if entry then add_batch(group, stream, pending_entry[4], { entry }) end
+      local note = read_note(group, stream .. ' ' .. pending_entry[1])
+      if entry then add_batch(group, stream, pending_entry[4], { entry }, note) end
     end
   end
   return true
@@ -197,6 +204,34 @@ local function read_unread(group, settings, lane_end)
   end
 end
 
+-- Keeps a due message where it is, if its consumer was extended or it is parked for a listener of this one.
+local function postpone(group, settings, member, holder, note)
+  local PARKED_MS, moment = 10000, 0
+  if holder ~= NOBODY then
+    moment = (tonumber(redis.call('GET', KEYS[1] .. 'bus:consumer-extended:' .. holder) or 0) or 0) + settings.visibility
+  elseif note.route ~= '' and string.find(limits, ' ' .. note.route .. ' ', 1, true)
+    and redis.call('ZSCORE', parked_key(group, note.route), member) then
+    moment = now + PARKED_MS
+  end
+  if moment <= now then return false end
+  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, string.format('%.0f', moment), member)
+  return true
+end
+
+-- Brings the note of a message up to date before it is delivered again, and the deliveries of its pending entry.
+local function update_note(group, settings, stream, pending_entry, note)
+  local member = stream .. ' ' .. pending_entry[1]
+  if note.route ~= '' then redis.call('ZREM', parked_key(group, note.route), member) end
+  note.route = ''
+  if is_worker and pending_entry[2] ~= NOBODY then
+    pending_entry[4] = count_crash(note, pending_entry[4], settings.deliveries)
+    redis.call('XCLAIM', stream_key(stream), group, NOBODY, 0, pending_entry[1], 'RETRYCOUNT', pending_entry[4], 'JUSTID')
+  elseif note.state == 'r' then
+    note.state = '-'
+  end
+  write_note(group, member, note)
+end
+
 -- Delivers a message again that was returned, or not acknowledged in time; or makes a dead letter of it.
 local function redeliver(group, settings, member)
   local stream, id = string.match(member, '^([^ ]+) (.+)$')
@@ -207,6 +242,9 @@ local function redeliver(group, settings, member)
     redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, member)
     return
   end
+  local note = read_note(group, member)
+  if postpone(group, settings, member, pending_entry[2], note) then return end
+  update_note(group, settings, stream, pending_entry, note)
   if pending_entry[4] >= settings.deliveries then
     return dead_letter_held(group, stream, id, pending_entry[4], 'too many deliveries')
   end
@@ -217,7 +255,7 @@ local function redeliver(group, settings, member)
   end
   if is_expired(entry[2]) then return dead_letter_held(group, stream, id, pending_entry[4], 'expired', entry[2]) end
   hold_entries(group, settings, stream, { entry })
-  add_batch(group, stream, pending_entry[4] + 1, { entry })
+  add_batch(group, stream, pending_entry[4] + 1, { entry }, note)
   change_counter(group, 'again', 1)
 end
 
@@ -288,9 +326,11 @@ local function return_message(verdict, group, stream, how, id, attempt)
   local settings = get_group_settings(group)
   if not pending_entry or pending_entry[2] ~= consumer or pending_entry[4] ~= attempt or not settings then return end
   local key, member, moment = stream_key(stream), stream .. ' ' .. id, string.format('%.0f', now + delay)
-  if verdict == 'r' then
+  if verdict == 's' then return begin_suspect(group, member) end
+  if verdict == 'r' or verdict == 'p' then
     redis.call('XCLAIM', key, group, NOBODY, 0, id, 'RETRYCOUNT', pending_entry[4] - 1, 'JUSTID')
     redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, moment, member)
+    if verdict == 'p' then return park(group, member, reason) end
     return add_markers(group, 1)
   end
   if verdict == 'd' then
@@ -327,30 +367,63 @@ local function refresh(group)
   group.due = tonumber(redis.call('ZRANGE', KEYS[1] .. 'bus:in-flight:' .. group.name, 0, 0, 'WITHSCORES')[2])
 end
 
+-- Calls a function that delivers messages of a group, within the limit of that group.
+local function receive_from(group, deliver, ...)
+  local before, most = left, math.min(left, group.left)
+  if most <= 0 then return end
+  left = most
+  deliver(group.name, group.settings, ...)
+  local taken = most - left
+  left, group.left, group.stale = before - taken, group.left - taken, true
+end
+
+-- Returns the listeners of a group that have room and parked messages; nil without any.
+local function routes_with_messages(group)
+  local routes
+  for name, want in string.gmatch(group.route_limits, ' (%w+) (%d+)') do
+    if want ~= '0' and redis.call('EXISTS', parked_key(group.name, name)) == 1 then
+      routes = routes or {}
+      routes[#routes + 1] = { name = name, left = tonumber(want) }
+    end
+  end
+  return routes
+end
+
+-- Delivers parked messages of all lanes up to `lane_end`.
+local function read_parked(group, settings, lane_end, routes)
+  for _, route in ipairs(routes) do
+    local key, most = parked_key(group, route.name), math.min(left, route.left)
+    for _, member in ipairs(most > 0 and redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most) or {}) do
+      redis.call('ZREM', key, member)
+      route.left = route.left - 1
+      if read_note(group, member).route == route.name then redeliver(group, settings, member) end
+    end
+  end
+end
+
+-- Delivers the messages of a lane; parked ones are older than the unread.
+local function receive_lane(group, lane, lane_end)
+  if group.routes then receive_from(group, read_parked, lane_end, group.routes) end
+  if group.stale or group.head and string.sub(group.head, 1, 1) == lane then
+    receive_from(group, read_unread, lane_end)
+  end
+end
+
 local function receive_all(groups)
+  local CRITICAL_END, NORMAL_END = string.format('(%.0f', LANE_RANK.n), string.format('(%.0f', LANE_RANK.l)
   for _, group in ipairs(groups) do
     refresh(group)
-    if left > 0 and group.head and string.sub(group.head, 1, 1) == 'c' then
-      read_unread(group.name, group.settings, LANE_RANK.n - 1)
-      group.stale = true
-    end
+    group.routes = left > 0 and group.due and routes_with_messages(group)
+    receive_lane(group, 'c', CRITICAL_END)
   end
   for _, group in ipairs(groups) do
-    if left > 0 and group.due and group.due <= now then
-      redeliver_due(group.name, group.settings)
-      group.stale = true
-    end
+    if group.due and group.due <= now then receive_from(group, redeliver_due) end
   end
   for _, group in ipairs(groups) do
-    if left > 0 and (group.head or group.stale) then
-      read_unread(group.name, group.settings, '+inf')
-      group.stale = true
-    end
-    if left > 0 and group.settings.wants_events then
-      get_event_reader()(group.name, group.settings)
-      group.stale = true
-    end
+    receive_lane(group, 'n', NORMAL_END)
+    if left > 0 and group.settings.wants_events then receive_from(group, get_event_reader()) end
   end
+  for _, group in ipairs(groups) do receive_lane(group, 'l', '+inf') end
 end
 
 -- Returns when the next held message is due, and whether there is more; then it also wakes another consumer.
@@ -358,31 +431,39 @@ local function plan_next(groups)
   local more, due = 0, nil
   for _, group in ipairs(groups) do
     if group.stale ~= false then refresh(group) end
-    if left <= 0 and group.head then
-      add_markers(group.name, 1)
-      more = 1
+    if group.head and (left <= 0 or group.left <= 0) then add_markers(group.name, 1) end
+    if group.has_room then
+      if group.head and left <= 0 or group.left <= 0 and (group.head or group.settings.wants_events) then more = 1 end
+      for _, route in ipairs(group.routes and routes_with_messages(group) or {}) do
+        add_expiring_marker(group.name .. '|' .. route.name)
+        more = 1
+      end
+      if group.due and (not due or group.due < due) then due = group.due end
     end
-    if group.due and (not due or group.due < due) then due = group.due end
   end
   return due and math.max(0, math.floor(due - now)) or -1, more
 end
 
-local groups, missing = {}, {}
-for name in string.gmatch(ARGV[5], '[^ ]+') do
-  local settings = get_group_settings(name)
+local groups, missing, next_limits = {}, {}, string.gmatch(limits, '\n(%d+)([^\n]*)')
+for name in string.gmatch(group_names, '[^ ]+') do
+  local settings, want, route_limits = get_group_settings(name), next_limits()
   if settings then
-    groups[#groups + 1] = { name = name, settings = settings, stale = true }
+    groups[#groups + 1] = { name = name, settings = settings, stale = true, left = tonumber(want or WANT_MAX),
+      has_room = want ~= '0', route_limits = route_limits or '' }
   else
     missing[#missing + 1] = name
   end
 end
-if not repeat_reply() then
+local repeated = repeat_reply()
+if not repeated then
   settle_all()
   local new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%.0f', now), consumer)
   if new == 1 or ARGV[4] == '1' then
+    redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
     for _, group in ipairs(groups) do release_previous(group.name) end
   end
   receive_all(groups)
+  if interrupt == '1' then add_expiring_marker('|' .. consumer) end
   if #receipts > 1 then
     redis.call('SET', KEYS[1] .. 'bus:last-receive:' .. consumer, table.concat(receipts, '\n'), 'PX', REMEMBERED_MS)
   end
@@ -390,4 +471,4 @@ if not repeat_reply() then
   write_counters()
 end
 local due, more = plan_next(groups)
-return { batches, due, more, missing }
+return { batches, due, repeated and is_worker and 1 or more, missing }

@@ -12,26 +12,10 @@ Returns  1 when it has these settings now, 0 when it exists with others and was 
 
 It gets what is published from now on. bus/cleanup drops messages that it no longer subscribes to.
 ]]
+--- @include lib/save_group
 local group, settings = ARGV[1], ARGV[2]
 local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
 if before == settings then return 1 end
 if before and ARGV[4] == '1' then return 0 end
-redis.call('HSET', KEYS[1] .. 'bus:groups', group, settings)
-redis.call('HDEL', KEYS[1] .. 'bus:removed-groups', group)
-local patterns = string.match(settings, '^%d+ %d+ %d %d %d+ %d ?(.*)$') or ''
-local known = redis.call('HGET', KEYS[1] .. 'bus:patterns', group)
-if patterns == '' then
-  redis.call('HDEL', KEYS[1] .. 'bus:patterns', group)
-else
-  redis.call('HSET', KEYS[1] .. 'bus:patterns', group, patterns)
-end
-if ARGV[3] == '1' then
-  redis.pcall('XGROUP', 'CREATE', KEYS[1] .. 'events', group, '$', 'MKSTREAM')
-elseif before then
-  redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'events', group)
-end
-if not before or (known or '') ~= patterns then redis.call('INCR', KEYS[1] .. 'bus:version') end
-local time = redis.call('TIME')
-redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'seen',
-  string.format('%.0f', time[1] * 1000 + math.floor(time[2] / 1000)))
+save_group(group, settings, ARGV[3] == '1')
 return 1

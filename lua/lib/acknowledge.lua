@@ -15,6 +15,8 @@ local function release_messages(group, stream, ids, sizes, total)
   local members, prefix = {}, stream .. ' '
   for i, id in ipairs(ids) do members[i] = prefix .. id end
   redis.call('ZREM', KEYS[1] .. 'bus:in-flight:' .. group, unpack(members))
+  local notes = KEYS[1] .. 'bus:delivery-notes:' .. group
+  if redis.call('EXISTS', notes) == 1 then redis.call('HDEL', notes, unpack(members)) end
   if string.sub(stream, 1, 1) == 'e' then return end
   remove_acknowledged(group, stream, ids, sizes, total)
   local settings = get_group_settings(group)

@@ -161,7 +161,7 @@ class BusShard:
         """Move all stored times into the past."""
         for name in self.keys_of_shard("bus:*"):
             kind = name.removeprefix(self.root)
-            if kind.startswith("bus:in-flight:") or kind in {
+            if kind.startswith(("bus:in-flight:", "bus:group-members:")) or kind in {
                 "bus:consumer-heartbeats",
                 "bus:channels",
             }:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import tests.bus.lost_reply_exclusive
+import tests.bus.lost_reply_listeners
 import tests.bus.lost_reply_sessions  # noqa: F401 - registers cases
 from tests.bus.bus_shard import BusShard
 from tests.bus.lost_reply_cases import CASES

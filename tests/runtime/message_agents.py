@@ -121,15 +121,6 @@ def redelivery_ms(client: Client, group: str) -> float:
     return float(found[1]) if found else 0.0
 
 
-def released(client: Client, group: str) -> int:
-    """Count the messages of the group that may be delivered again by now."""
-    key = bus_keys.in_flight(keys.root(client.namespace, 0), group)
-    seconds, micros = client.engine.execute(0, "TIME")
-    return int(
-        client.engine.execute(0, "ZCOUNT", key, "-inf", int(seconds) * 1000 + int(micros) // 1000)
-    )
-
-
 def replies(client: Client, asker: str) -> list[tuple[str, Any]]:
     """Return the replies that a sender has received: how each ended, and its body."""
     key = bus_keys.replies(keys.root(client.namespace, 0), asker)

@@ -46,7 +46,7 @@ from coordq.runtime.executor.slots import Slots
 from coordq.runtime.executor.task_consumer import TaskConsumer, TaskConsumerContext
 from coordq.runtime.executor.task_runner import TaskRunner
 from coordq.runtime.executor.time_accounting import TimeAccounting
-from coordq.runtime.listeners.message_consumer import MessageConsumer
+from coordq.runtime.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import ipc
 from coordq.runtime.worker.agent_counters import AgentCounterTable
@@ -202,15 +202,21 @@ class ChildMain:
             on_start=self._on_start,
             on_failure=self._on_failure,
         )
+        await self._add_listeners(executor)
+        self._add_consumers(agents, shared)
+
+    async def _add_listeners(self, executor: MessageExecutorProtocol) -> None:
         self._messages = MessageConsumer(
-            engine,
+            self._engine,
             [one for agent in self._agents for one in agent.listeners.values()],
             executor=executor,
             name=self._name.rpartition(".")[0],
-            slots=settings.concurrency,
+            slots=self._settings.concurrency,
+            claim_table=self._claim_table,
+            suspect_lock=self._runner.suspect_lock,
         )
+        self._executor.reroute_message = self._messages.reroute
         await self._messages.subscribe()
-        self._add_consumers(agents, shared)
 
     def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
         engine = shared.engine
@@ -246,6 +252,8 @@ class ChildMain:
             "queues": queues,
             "code_version": self._code_version,
             "schedules": self._schedules,
+            "groups": self._messages.groups.versions,
+            "visibilities_s": [group.visibility_s for group in self._messages.groups.settings],
             "example": example_command(self._agents, queues) if self._settings.reload else "",
         }
 
@@ -328,6 +336,7 @@ class ChildMain:
         for consumer in self._consumers:
             self._check_confirmation(consumer.shard)
         self._messages.cancel_expired()
+        self._messages.return_delayed()
         if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
             self._retire(reason)
 

@@ -15,7 +15,7 @@ import asyncio
 import inspect
 import logging
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
@@ -114,6 +114,8 @@ class Executor:
         self.grace_s = grace_s
         self.rerouter: Rerouter | None = None
         """Decides about tasks whose arguments do not fit; None: they are dead letters."""
+        self.reroute_message: Callable[[Any], Awaitable[TaskOutcome | None]] | None = None
+        """The same for messages; it returns None if no other version may read one."""
         self._provider = provider
         self._isolation = isolation or Isolation()
         self._result_max = result_max
@@ -265,6 +267,10 @@ class Executor:
 
     async def _unreadable(self, run: Execution, error: InvalidArguments) -> TaskOutcome:
         """The outcome of a run whose arguments do not fit its handler."""
+        if run.handler.handles_messages and self.reroute_message is not None:
+            rerouted = await self.reroute_message(run.claim)
+            if rerouted is not None:
+                return rerouted
         if self.rerouter is None or run.handler.handles_messages:
             return outcomes.invalid_arguments(run.claim, error)
         return await self.rerouter.outcome(run.claim, error)

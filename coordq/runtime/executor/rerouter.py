@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine
     from coordq.work.claim import Claim
     from coordq.work.handlers.agent import Agent
+    from coordq.work.handlers.listener import Listener
     from coordq.work.task import Task
 
 DELAYS_S: Final = (2, 4, 8, 15)
@@ -122,6 +123,12 @@ def code_version(agents: Iterable[Agent], queues: Iterable[str]) -> str:
         for name, one in agent.handlers.items()
     ]
     return _hash(repr((sorted(queues), sorted(parts))).encode())
+
+
+def listener_route(one: Listener) -> str:
+    """A hash that is the same for listeners that take the same messages and read them alike."""
+    schema = _hash_of(one.signature.schema, {})
+    return _hash(repr((one.name, one.kind, sorted(one.patterns), schema)).encode())
 
 
 def _hash_of(part: Any, seen: dict[int, str]) -> str:

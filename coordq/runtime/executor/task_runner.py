@@ -96,7 +96,8 @@ class TaskRunner:
         """How long a task may wait for its batch to fill, before its timeout begins."""
         self.times = times or TimeAccounting()
         self._agent_counters = agent_counters if agent_counters is not None else AgentCounterTable()
-        self._suspects = asyncio.Lock()
+        self.suspect_lock = asyncio.Lock()
+        """Held by the task or message that runs as a suspect."""
         self._pacer = StartPacer()
         self.started = 0
         self._succeeded = 0
@@ -198,7 +199,7 @@ class TaskRunner:
 
     async def _run_suspect(self, active: ActiveClaim, commit: Commit) -> None:
         try:
-            async with self._suspects:
+            async with self.suspect_lock:
                 deadline_ns = self._deadline_ns(active.claim)
                 active.waiting = False
                 self._slots.set_phase(active, ClaimPhase.SUSPECT, deadline_ns=deadline_ns)

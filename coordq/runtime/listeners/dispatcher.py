@@ -5,19 +5,23 @@ handles message after message as long as none of them waits. When one does, anot
 with the others, up to as many as the child may handle at once. A task takes another message only if
 the last handler left it as it was: not cancelled, and without new context variables. Between tasks
 the event loop talks to Redis.
+
+A child takes what it can start now, and a little more only for listeners that have proved quick.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
+from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.blocking_waits import allow_blocking_waits
+from coordq.bus.receive import EVENTS, SUSPECT
 
 if TYPE_CHECKING:
     from coordq.runtime.listeners.message_claim import MessageClaim
@@ -27,35 +31,72 @@ if TYPE_CHECKING:
 AHEAD_S: Final = 0.1
 """Messages are taken ahead for so many seconds, at the recent pace."""
 AHEAD_MAX: Final = 400
+DELAYED_S: Final = 0.5
+"""Messages that were taken ahead and have not started after so long are given back."""
+CHUNKS: Final = 4
+"""Free slots are filled in so many calls, as for tasks, so that other children get a share."""
+PAUSED_MAX: Final = 128
+"""A listener gets no more messages while so many of its runs wait for room or for an answer."""
 TURN_S: Final = 0.004
 """After so long a task gives way to the event loop."""
 
 Handle = Callable[["ShardConsumer", "MessageClaim"], Coroutine[Any, Any, bool]]
 
 
+def _ahead(slots: int, mean_s: float) -> int:
+    """How many messages to take ahead; none while they are slow, or their pace is unknown."""
+    return min(AHEAD_MAX, int(slots * AHEAD_S / mean_s)) if 0 < mean_s < AHEAD_S else 0
+
+
 class _ListenerQueue:
     """The waiting messages of one listener, and how many are being handled."""
 
-    __slots__ = ("is_ready", "listener", "running", "waiting")
+    __slots__ = ("alone", "is_ready", "mean_s", "most", "paused", "running", "slots", "waiting")
 
-    def __init__(self, listener: Listener) -> None:
-        self.listener = listener
+    def __init__(self, listener: Listener, slots: int) -> None:
+        self.most = listener.concurrency or slots + PAUSED_MAX
+        self.slots = min(slots, self.most)
         self.waiting: deque[tuple[ShardConsumer, MessageClaim]] = deque()
         self.running = 0
+        self.paused = 0
+        """How many of the running ones wait for room or for an answer, and so hold no slot."""
+        self.alone: MessageClaim | None = None
+        """The suspect that is running."""
+        self.mean_s = 0.0
+        """How long a message takes, as a moving average; 0 before the first."""
         self.is_ready = False
         """It is in the queue of those that may start a message."""
 
     @property
+    def suspect_is_next(self) -> bool:
+        return bool(self.waiting) and self.waiting[0][1].entry.received.suspicion == SUSPECT
+
+    @property
     def may_start(self) -> bool:
-        most = self.listener.concurrency
-        return bool(self.waiting) and (most is None or self.running < most)
+        if not self.waiting or self.running >= self.most or self.alone is not None:
+            return False
+        return self.running == self.paused or not self.suspect_is_next
+
+    @property
+    def wanted_slots(self) -> int:
+        """How many messages wait for nothing but a slot, or a short time for their listener."""
+        if not self.may_start:
+            return 0
+        return min(len(self.waiting), self.most - self.running + _ahead(self.slots, self.mean_s))
+
+    def room(self) -> int:
+        if self.alone is not None or self.suspect_is_next or self.paused >= PAUSED_MAX:
+            return 0
+        free = min(self.most, self.slots + self.paused) - self.running
+        return max(0, free + _ahead(self.slots, self.mean_s) - len(self.waiting))
 
 
 class MessageDispatcher:
     """Starts the handlers of messages, one listener after the other.
 
     handle: called with a message; false if its asyncio task must not be used again. on_room: called
-    when more messages may be taken. slots: how many messages are handled at once.
+    when more messages may be taken. slots: how many messages are handled at once. suspect_lock:
+    shared with the tasks of the child.
     """
 
     def __init__(
@@ -65,16 +106,21 @@ class MessageDispatcher:
         handle: Handle,
         on_room: Callable[[], None],
         slots: int,
+        suspect_lock: asyncio.Lock | None = None,
     ) -> None:
         self.running: dict[str, ShardConsumer] = {}
         """By member: who received the message that is being handled."""
-        self._queues = {one.name: _ListenerQueue(one) for one in listeners}
+        self._queues = {one.name: _ListenerQueue(one, slots) for one in listeners}
         self._handle = handle
         self._on_room = on_room
         self._slots = slots
         self._ready: deque[_ListenerQueue] = deque()
         """Listeners that may start a message, the next one first."""
         self._waiting = 0
+        self._paused: set[MessageClaim] = set()
+        self._suspect_lock = suspect_lock or asyncio.Lock()
+        self._suspect: tuple[MessageClaim, Callable[[], None]] | None = None
+        """The message that holds the lock, and what to call when it lets go."""
         self._mean_s = 0.0
         """How long a message takes, as a moving average."""
         with allow_blocking_waits():  # a listener holds no slot that a task needs
@@ -87,18 +133,93 @@ class MessageDispatcher:
         """Whether messages are waiting or being handled."""
         return bool(self.running) or self._waiting > 0
 
+    @property
+    def _free_slots(self) -> int:
+        return self._slots - len(self.running) + len(self._paused)
+
     def room(self) -> int:
-        """How many more messages may be taken: free slots, and some ahead."""
-        ahead = AHEAD_MAX if not self._mean_s else int(self._slots * AHEAD_S / self._mean_s)
-        most = self._slots + min(AHEAD_MAX, ahead)
-        return max(0, most - len(self.running) - self._waiting)
+        """How many messages the next call may take: a part of the free slots, and some ahead."""
+        queues = self._queues.values()
+        free = self._free_slots - sum(queue.wanted_slots for queue in queues)
+        room = min(free, -(-self._slots // CHUNKS)) + _ahead(self._slots, self._mean_s)
+        return room if room > 0 and any(queue.room() for queue in queues) else 0
+
+    def room_of(self, listener: Listener) -> int:
+        """How many more messages a listener may get, if the child has room for them."""
+        return self._queues[listener.name].room()
 
     def add(self, consumer: ShardConsumer, one: MessageClaim) -> None:
-        """Queue a message. Call `start_ready` after the last one."""
+        """Queue a message, a critical one before the others. Call `start_ready` after the last."""
         queue = self._queues[one.listener.name]
-        queue.waiting.append((consumer, one))
+        one.queued_s = clock.monotonic()
         self._waiting += 1
+        if one.message.priority != "critical":
+            queue.waiting.append((consumer, one))
+        else:
+            at = len(queue.waiting)
+            while at and queue.waiting[at - 1][1].message.priority != "critical":
+                at -= 1
+            queue.waiting.insert(at, (consumer, one))
         self._update_ready(queue)
+
+    def set_waiting(self, claim: MessageClaim, *, waiting: bool) -> None:
+        """Note that a handler waits for room or for an answer, and holds no slot, or goes on.
+
+        It still counts for the `concurrency` of its listener. It goes on at once, also without a
+        free slot. A suspect that has waited does not run alone any more.
+        """
+        if claim.key not in self.running or waiting == (claim in self._paused):
+            return
+        queue = self._queues[claim.listener.name]
+        if not waiting:
+            self._paused.remove(claim)
+            queue.paused -= 1
+            return
+        self._paused.add(claim)
+        queue.paused += 1
+        if queue.alone is claim:
+            queue.alone = None
+            self._release_suspect(claim)
+        self._update_ready(queue)
+        self.start_ready()
+        self._on_room()
+
+    @asynccontextmanager
+    async def only_suspect(
+        self, one: MessageClaim, on_end: Callable[[], None]
+    ) -> AsyncIterator[None]:
+        """Wait until no other suspect runs in this child. on_end: called when others may again."""
+        await self._suspect_lock.acquire()
+        self._suspect = one, on_end
+        try:
+            yield
+        finally:
+            self._release_suspect(one)
+
+    def _release_suspect(self, one: MessageClaim) -> None:
+        if self._suspect is not None and self._suspect[0] is one:
+            self._suspect[1]()
+            self._suspect = None
+            self._suspect_lock.release()
+
+    def remove_delayed(self) -> Iterator[tuple[ShardConsumer, MessageClaim]]:
+        """Remove and yield the waiting messages of listeners that are slower than expected.
+
+        A suspect that is next stays. So do events, several of which are settled as one.
+        """
+        now = clock.monotonic()
+        for queue in self._queues.values():
+            if not queue.waiting or now - queue.waiting[0][1].queued_s < DELAYED_S:
+                continue
+            kept = deque([queue.waiting.popleft()] if queue.suspect_is_next else [])
+            for consumer, one in queue.waiting:
+                if one.entry.received.place[0] == EVENTS:
+                    kept.append((consumer, one))
+                else:
+                    queue.mean_s = self._mean_s = DELAYED_S
+                    self._waiting -= 1
+                    yield consumer, one
+            queue.waiting = kept
 
     def _update_ready(self, queue: _ListenerQueue) -> None:
         if not queue.is_ready and queue.may_start:
@@ -114,13 +235,13 @@ class MessageDispatcher:
 
     def start_ready(self) -> None:
         """Start what may start, in the next iteration of the event loop."""
-        if not self._launch_scheduled and self._ready and len(self.running) < self._slots:
+        if not self._launch_scheduled and self._ready and self._free_slots > 0:
             self._launch_scheduled = True
             asyncio.get_running_loop().call_soon(self._launch)
 
     def _launch(self) -> None:
         self._launch_scheduled = False
-        if self._ready and len(self.running) < self._slots:
+        if self._ready and self._free_slots > 0:
             self._tasks.start(self._work(), context=self._context.copy())
             self.start_ready()  # runs after that task's first step: takes over if it has to wait
 
@@ -134,23 +255,30 @@ class MessageDispatcher:
             consumer, one = queue.waiting.popleft()
             self._waiting -= 1
             queue.running += 1
+            if one.entry.received.suspicion == SUSPECT:
+                queue.alone = one
             self._update_ready(queue)
             self.running[one.key] = consumer
             try:
                 again = await self._handle(consumer, one) and self._is_clean(task)
             finally:
+                if queue.paused:
+                    self.set_waiting(one, waiting=False)
+                if queue.alone is one:
+                    queue.alone = None
                 queue.running -= 1
                 del self.running[one.key]
                 self._update_ready(queue)
             before, now = now, clock.monotonic()
             took_s = now - before
             self._mean_s = took_s if not self._mean_s else 0.9 * self._mean_s + 0.1 * took_s
+            queue.mean_s = took_s if not queue.mean_s else 0.9 * queue.mean_s + 0.1 * took_s
         self.start_ready()
         self._on_room()
 
     def _next(self) -> _ListenerQueue | None:
         """The queue whose turn it is."""
-        if len(self.running) >= self._slots:
+        if self._free_slots <= 0:
             return None
         while self._ready:
             queue = self._ready.popleft()

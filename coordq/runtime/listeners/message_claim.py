@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener
 
 _SPECS: Final = 1024
-_VERDICTS_BY_SEVERITY: Final = "adrn"
-"""The verdicts, the worst last: acknowledged, dead letter, released, to be retried."""
+_VERDICTS_BY_SEVERITY: Final = "adprn"
+"""The verdicts, the worst last: acknowledged, dead letter, parked, released, to be retried."""
 
 
 @lru_cache(maxsize=_SPECS)
@@ -63,6 +63,9 @@ class MessageClaim:
     """The body, as JSON."""
     key: str
     """Identifies this run among all of the process."""
+    shard: int = 0
+    queued_s: float = 0.0
+    """When it was given to the dispatcher, in monotonic seconds."""
     replies: int = 0
     """How many replies were sent, partial ones included."""
     answered: bool = False
@@ -157,12 +160,12 @@ class MessageClaim:
 
 
 def message_claim(
-    message: Message, listener: Listener, entry: ReceivedEntryState, *, nth: int
+    message: Message, listener: Listener, entry: ReceivedEntryState, *, nth: int, shard: int = 0
 ) -> MessageClaim:
     """Make the claim of a message. nth: its number within the entry."""
     received = entry.received
     plain = received.place[0] != EVENTS and not received.body.startswith(PACKED)
     body = received.body if plain else json.dumps(message.body).encode()
     # a handler that ran past the visibility may be running when the message is delivered again
-    member = f"{received.group}|{received.place}|{received.entry_id}|{received.attempt}|{nth}"
-    return MessageClaim(message, listener, entry, body, member)
+    member = f"{received.group}|{received.place}|{received.entry_id}|{id(entry)}|{nth}"
+    return MessageClaim(message, listener, entry, body, member, shard)

@@ -8,34 +8,38 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 from uuid import uuid4
 
+from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.bus.channel import BROADCAST
-from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
-from coordq.bus.receive import EVENTS, ReceivedEntry
+from coordq.bus.receive import CRASHED, EVENTS, SUSPECT, TRACEBACK_SEPARATOR, ReceivedEntry
 from coordq.bus.session import SYSTEM, reply_to
 from coordq.client.prefetch_buffer import UNREADABLE, read_messages
 from coordq.client.request_reply import PASSED_ON
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
 from coordq.errors import CoordqError
 from coordq.json_fields import read_json
+from coordq.runtime.executor.task_runner import KILL_GRACE_S
 from coordq.runtime.listeners.dispatcher import MessageDispatcher
+from coordq.runtime.listeners.listener_groups import GAP_TOPIC, ListenerGroups
 from coordq.runtime.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
 from coordq.runtime.listeners.shard_consumer import ShardConsumer
 from coordq.runtime.listeners.stand_ins import StandInTracker
+from coordq.runtime.worker.shared_claim_table import CounterField, SharedClaimTable
 from coordq.stored_data import READ_ERRORS
-from coordq.topics import matches
+from coordq.terminal import printable
 from coordq.work.finish import TaskOutcome
-from coordq.work.handlers.listener import Listener, find_listener
+from coordq.work.handlers.listener import Listener
 
 REASON_MAX: Final = 200
-PROCESS_GROUP: Final = ":"
-"""Separates the group of a fan-out listener from the process, each of which has its own group."""
+PARKED_MS: Final = 10_000
+"""After so long a parked message goes to any consumer, in case its listener has gone."""
+RETRY_MS: Final = 1000
 
 _log = logging.getLogger("coordq.worker")
 
@@ -53,8 +57,8 @@ class MessageExecutorProtocol(Protocol):
 class MessageConsumer:
     """Consumes messages on all shards, for one child.
 
-    name: of the consumer in Redis; the same after a restart. slots: how many messages are handled
-    at once.
+    name: `<worker>/<index>`, the same after a restart. slots: how many messages are handled at
+    once. suspect_lock: shared with the tasks of the child.
     """
 
     def __init__(
@@ -65,33 +69,43 @@ class MessageConsumer:
         executor: MessageExecutorProtocol,
         name: str,
         slots: int,
+        claim_table: SharedClaimTable,
+        suspect_lock: asyncio.Lock,
     ) -> None:
         self._engine = engine
         self._executor = executor
+        self._claim_table = claim_table
+        self._deadlines_ns: dict[str, int] = {}
+        """By member, for listeners with a timeout: when the parent may kill a blocked child."""
         self._open = True
         listeners = tuple(listeners)
         self._dispatcher = MessageDispatcher(
-            listeners, handle=self._handle, on_room=self._wake_all, slots=slots
+            listeners,
+            handle=self._handle,
+            on_room=self._wake_all,
+            slots=slots,
+            suspect_lock=suspect_lock,
         )
-        self._groups: dict[str, list[Listener]] = {}
-        for one in listeners:
-            self._groups.setdefault(_group_name(one, name), []).append(one)
+        self.groups = ListenerGroups(engine, listeners, process=name)
+        self._groups = self.groups.listeners
         mailboxes = {group for group, members in self._groups.items() if members[0].reads_mailbox}
         self._stand_ins = StandInTracker(
             engine, mailboxes, on_change=self._read_mailboxes_of_others
         )
-        self._replies = BackgroundTasks()
-        groups = [_group(group, members) for group, members in self._groups.items()]
+        self._refusals = BackgroundTasks()
+        """Tasks that pass on or give up the messages that no listener gets."""
         self._consumers = [
             ShardConsumer(
                 shard,
                 engine=engine,
-                name=name,
-                groups=groups,
+                name=claim_table.consumer_name(name),
+                groups=self.groups,
+                claim_table=claim_table,
                 on_received=self._begin,
                 room=self._dispatcher.room,
+                room_of=self._room_of,
             )
-            for shard in range(engine.shards if groups else 0)
+            for shard in range(engine.shards if listeners else 0)
         ]
 
     # -- start and end -------------------------------------------------------------------------
@@ -120,7 +134,7 @@ class MessageConsumer:
         """Wait, after `drain`, until all handlers have ended and everything is settled."""
         await self._dispatcher.wait_until_idle()
         for consumer in self._consumers:
-            await consumer.wait_until_settled()
+            await consumer.held.wait_until_empty()
 
     def cancel_all(self, reason: str) -> None:
         """Tell all handlers to stop: shutdown or lost."""
@@ -130,14 +144,20 @@ class MessageConsumer:
     def cancel_expired(self) -> None:
         """Stop handlers whose message others may have received, as Redis was silent for so long."""
         for consumer in self._consumers:
-            if consumer.unsettled and consumer.silent_s > consumer.visibility_s:
+            if consumer.held.expired:
                 for member, owner in list(self._dispatcher.running.items()):
                     if owner is consumer:
                         self._executor.cancel(member, "lost")
 
+    def return_delayed(self) -> None:
+        """Give back what was taken ahead and has not started in time: others may be idle."""
+        for consumer, one in self._dispatcher.remove_delayed():
+            self._park(consumer, one.entry, one.listener)
+
     async def close(self) -> None:
         """Stop to receive, and close the connections."""
         await self._stand_ins.close()
+        await self._refusals.close()
         for consumer in self._consumers:
             await consumer.close()
 
@@ -150,6 +170,10 @@ class MessageConsumer:
         names = tuple(names)
         for consumer in self._consumers:
             consumer.read_mailboxes_of_others(names)
+
+    def _room_of(self, group: str) -> dict[str, int]:
+        listeners = self._groups[self._stand_ins.own_group(group)]
+        return {self.groups.routes[one.name]: self._dispatcher.room_of(one) for one in listeners}
 
     def _wake_all(self) -> None:
         """Look for messages on every shard, because there is room for more."""
@@ -168,35 +192,49 @@ class MessageConsumer:
         self._dispatcher.start_ready()
 
     def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry) -> None:
-        """Queue an entry's messages for their listeners; without a listener it is a dead letter."""
-        messages: Sequence[Message]
-        try:
-            plain = received.place[0] != EVENTS
-            messages = (
-                (received.message(),) if plain else tuple(read_messages(consumer.shard, received))
-            )
-        except READ_ERRORS:
-            messages = ()
+        """Queue an entry's messages for their listener, or leave them to another consumer."""
+        messages = _messages_in(consumer.shard, received)
         if not messages:
             consumer.settle("d", received, reason=UNREADABLE)
         entry = ReceivedEntryState(received, len(messages))
         for nth, message in enumerate(messages):
+            listener = self.groups.own_listener(self._stand_ins.own_group(received.group), message)
             if self._is_duplicate_broadcast(received.group, message):
                 self._end_message(consumer, entry, "a")
-                continue
-            if why := self._stand_ins.rejection_reason(received.group, message)[:REASON_MAX]:
-                self._reply_topology_denied(received, message, why)
-                self._end_message(consumer, entry, "d", reason=why)
-                continue
-            listener = self._listener_for(received.group, message)
-            if listener is not None:
-                self._dispatcher.add(consumer, message_claim(message, listener, entry, nth=nth))
-            elif _is_system_turn(message):
+            elif why := self._refusal(received, message):
+                self._refusals.start(self._give_up(consumer, entry, message, why))
+            elif _is_system_turn(message) and not (listener and listener.kind):
                 # joins and leaves are only for those who listen to them
                 self._end_message(consumer, entry, "a")
+            elif listener is None:
+                self._refusals.start(self._pass_on(consumer, entry, message))
             else:
-                why = f"unhandled: no listener for kind {message.kind!r}"
-                self._end_message(consumer, entry, "d", reason=why)
+                claim = message_claim(message, listener, entry, nth=nth, shard=consumer.shard)
+                self._queue_or_park(consumer, claim)
+
+    def _queue_or_park(self, consumer: ShardConsumer, one: MessageClaim) -> None:
+        received = one.entry.received
+        limits, route = consumer.limits[received.group], self.groups.routes[one.listener.name]
+        if limits[route] <= 0 and one.message.channel != GAP_TOPIC:
+            self._park(consumer, one.entry, one.listener)
+            return
+        if received.place[0] != EVENTS:  # the events of an entry stay together
+            limits[route] -= 1
+        self._dispatcher.add(consumer, one)
+
+    def _park(self, consumer: ShardConsumer, entry: ReceivedEntryState, listener: Listener) -> None:
+        """Leave a message in Redis until its listener has room, in this process or in another."""
+        received, route = entry.received, self.groups.routes[listener.name]
+        if received.group in consumer.limits:
+            consumer.limits[received.group][route] = 0  # what is on its way must not overtake it
+        target = _target(route, received.tried)
+        self._end_message(consumer, entry, "p", delay_ms=PARKED_MS, reason=target)
+
+    def _refusal(self, received: ReceivedEntry, message: Message) -> str:
+        """Why no listener may get a message, as `<code>: <text>`; "" if one may."""
+        if received.suspicion == CRASHED:
+            return "crashed: its process ended or stopped answering again, when it ran alone"
+        return self._stand_ins.rejection_reason(received.group, message)
 
     def _is_duplicate_broadcast(self, group: str, message: Message) -> bool:
         """Whether this broadcast was read from another's mailbox, and is in our own as well."""
@@ -204,48 +242,115 @@ class MessageConsumer:
             return False
         return not self._stand_ins.rejection_reason(self._stand_ins.own_group(group), message)
 
-    def _reply_topology_denied(self, received: ReceivedEntry, message: Message, why: str) -> None:
-        """Tell a sender who waits for a reply that the topology forbids the message."""
-        if message.reply_to:
-            error = {"code": "topology-denied", "message": why}
-            call = reply_to(
-                message, error, received.group, number=1, kind="error", sender="", nonce=uuid4().hex
-            )
-            self._replies.start(self._send_reply(call, message.id))
+    async def _pass_on(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message
+    ) -> None:
+        """Leave a message without a listener to a version that has one, or give it up."""
+        received = entry.received
+        outcome = await self._reroute(consumer.shard, received, message, received.tried)
+        if outcome is not None:
+            self._settle(consumer, entry, outcome)
+            return
+        what = (
+            f"kind {message.kind!r}" if received.group[0] == "@" else f"topic {message.channel!r}"
+        )
+        why = f"unhandled: no listener for {what}"
+        if received.tried:
+            why = f"invalid-arguments: no listener for {what} can read it"
+        await self._give_up(consumer, entry, message, why)
 
-    async def _send_reply(self, call: Call[Any], message_id: str) -> None:
+    async def reroute(self, one: MessageClaim) -> TaskOutcome | None:
+        """Leave a message that its listener cannot read to another version; None without one."""
+        received = one.entry.received
+        tried = {*received.tried, self.groups.routes[one.name]}
+        return await self._reroute(one.shard, received, one.message, tried)
+
+    async def _reroute(
+        self, shard: int, received: ReceivedEntry, message: Message, tried: Collection[str]
+    ) -> TaskOutcome | None:
+        group = self._stand_ins.own_group(received.group)
         try:
-            await self._engine.run(call)
+            route = await self.groups.other_route(shard, group, message, tried=tried)
         except CoordqError as error:
-            _log.warning("message %s could not be answered: %s", message_id, error)
+            _log.warning("message %s: cannot look for other versions: %s", message.id, error)
+            return TaskOutcome("release", message.id, message.attempt, b"", RETRY_MS)
+        if not route:
+            return None
+        target = _target(route, tried).encode()
+        return TaskOutcome("reroute", message.id, message.attempt, target, PARKED_MS)
 
-    def _listener_for(self, group: str, message: Message) -> Listener | None:
-        members = self._groups[self._stand_ins.own_group(group)]
-        if members[0].reads_mailbox:
-            found = find_listener(members, message.kind)
-            return None if found and _is_system_turn(message) and not found.kind else found
-        if len(members) == 1:
-            return members[0]
-        for one in members:
-            if any(matches(pattern, message.channel) for pattern in one.patterns):
-                return one
-        return members[0]  # a dead letter that was requeued, or its pattern has gone
+    async def _give_up(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, why: str
+    ) -> None:
+        """Make a dead letter of a message that no listener gets, and tell a sender who waits."""
+        why, group = why[:REASON_MAX], entry.received.group
+        _log.error("message %s of %s becomes a dead letter: %s", printable(message.id), group, why)
+        try:
+            if message.reply_to:
+                body = {"code": why.partition(":")[0], "message": why}
+                await self._engine.run(
+                    reply_to(
+                        message, body, group, number=1, kind="error", sender="", nonce=uuid4().hex
+                    )
+                )
+        except CoordqError as error:
+            _log.warning("message %s could not be answered: %s", message.id, error)
+        finally:
+            self._end_message(consumer, entry, "d", reason=why)
 
-    async def _handle(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
+    def _handle(self, consumer: ShardConsumer, one: MessageClaim) -> Coroutine[Any, Any, bool]:
+        if one.entry.received.suspicion == SUSPECT:
+            return self._run_suspect(consumer, one)
+        return self._run(consumer, one)
+
+    async def _run_suspect(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
+        """Run a message alone. Redis knows its start and end, so a crash between is its own."""
+        mark = partial(self._claim_table.put, CounterField.SUSPECT_MESSAGE)
+        async with self._dispatcher.only_suspect(one, on_end=partial(mark, 0)):
+            if self._open:
+                consumer.settle("s", one.entry.received)
+                await consumer.flush()
+            if not self._open:
+                return self._settle(consumer, one.entry, None)
+            mark(1)
+            succeeded = await self._run(consumer, one)
+            await consumer.flush()
+            return succeeded
+
+    async def _run_with_deadline(self, one: MessageClaim) -> TaskOutcome | None:
+        """Run a listener with a timeout, which only the parent can enforce on a blocked loop."""
+        deadlines = self._deadlines_ns
+        deadline_s = clock.monotonic() + one.listener.timeout_ms / 1000 + KILL_GRACE_S
+        deadlines[one.key] = int(deadline_s * 1e9)
+        self._claim_table.put(CounterField.LISTENER_DEADLINE, min(deadlines.values()))
+        try:
+            return await self._executor.run(one)
+        finally:
+            del deadlines[one.key]
+            self._claim_table.put(
+                CounterField.LISTENER_DEADLINE, min(deadlines.values(), default=0)
+            )
+
+    async def _run(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
         """Run a listener for a message, and settle it; true if it succeeded."""
         try:
-            outcome = await self._executor.run(one)
+            if one.listener.timeout_ms:
+                outcome = await self._run_with_deadline(one)
+            else:
+                outcome = await self._executor.run(one)
             if outcome is not None and one.needs_reply:
                 await self._answer(one, outcome)
             return self._settle(consumer, one.entry, outcome)
         except (GeneratorExit, asyncio.CancelledError) as error:
             # The listener has closed or cancelled its asyncio task; the message must not stay held.
-            self._end_message(consumer, one.entry, "n", delay_ms=1000, reason=type(error).__name__)
+            self._end_message(
+                consumer, one.entry, "n", delay_ms=RETRY_MS, reason=type(error).__name__
+            )
             raise
         except Exception as error:  # noqa: BLE001 - a bug of ours must not lose the message
             _log.exception("message %s (%s) could not be handled", one.id, one.name)
             why = f"internal: {error}"[:REASON_MAX]
-            self._end_message(consumer, one.entry, "n", delay_ms=1000, reason=why)
+            self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
             return False
 
     async def _answer(self, one: MessageClaim, outcome: TaskOutcome) -> None:
@@ -271,11 +376,14 @@ class MessageConsumer:
             self._end_message(consumer, entry, "a")
             return True
         if outcome is None or kind == "release":
-            self._end_message(consumer, entry, "r")
+            self._end_message(consumer, entry, "r", delay_ms=outcome.delay_ms if outcome else 0)
+        elif kind == "reroute":
+            target = outcome.body.decode()
+            self._end_message(consumer, entry, "p", delay_ms=outcome.delay_ms, reason=target)
         elif kind in {"failed", "cancelled"}:
-            self._end_message(consumer, entry, "d", reason=_reason(outcome))
+            self._end_message(consumer, entry, "d", reason=_reason_and_traceback(outcome))
         else:
-            why = _reason(outcome) if kind == "retry" else kind
+            why = _reason_and_traceback(outcome) if kind == "retry" else kind
             self._end_message(consumer, entry, "n", delay_ms=outcome.delay_ms, reason=why)
         return False
 
@@ -294,6 +402,15 @@ class MessageConsumer:
             )
 
 
+def _messages_in(shard: int, received: ReceivedEntry) -> Sequence[Message]:
+    """The message or the events of an entry; none if it is unreadable."""
+    try:
+        plain = received.place[0] != EVENTS
+        return (received.message(),) if plain else tuple(read_messages(shard, received))
+    except READ_ERRORS:
+        return ()
+
+
 def _is_system_turn(message: Message) -> bool:
     """Whether a message is a notice of the session itself, such as a join."""
     return message.turn > 0 and message.kind in SYSTEM
@@ -309,20 +426,14 @@ def _reason(outcome: TaskOutcome) -> str:
     return " ".join(summary.split())[:REASON_MAX]
 
 
-def _group_name(one: Listener, consumer: str) -> str:
-    if not one.fanout:
-        return one.group
-    own = "".join(letter if letter.isalnum() else "-" for letter in consumer)
-    return f"{one.group}{PROCESS_GROUP}{own}"[:100]
+def _reason_and_traceback(outcome: TaskOutcome) -> str:
+    """The reason of an outcome as a settlement takes it for a dead letter."""
+    try:
+        return f"{_reason(outcome)}{TRACEBACK_SEPARATOR}{read_json(outcome.body)['traceback']}"
+    except READ_ERRORS:
+        return _reason(outcome)
 
 
-def _group(name: str, members: Sequence[Listener]) -> ConsumerGroup:
-    """The group of some listeners, with settings that suit all of them."""
-    return ConsumerGroup(
-        name,
-        tuple(dict.fromkeys(pattern for one in members for pattern in one.patterns)),
-        visibility_s=max(one.visibility_s for one in members),
-        max_deliveries=max(one.max_deliveries for one in members),
-        ordered=any(one.ordered for one in members),
-        ephemeral=any(one.fanout for one in members),
-    )
+def _target(route: str, tried: Iterable[str]) -> str:
+    """Where a message is parked, and who could not read it, as a settlement takes it."""
+    return f"{route} {','.join(sorted(tried))}"

@@ -15,27 +15,27 @@ from itertools import count
 from typing import Final
 from uuid import uuid4
 
-from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.bus.consumer_group import ConsumerGroup, subscribe
+from coordq.bus.listener_registry import register_listeners
 from coordq.bus.receive import (
     BATCH_MAX,
+    ListenerLimits,
     ReceivedEntry,
     ReceiveResult,
     Settlement,
     ack_and_receive,
-    extend_visibility,
     settle_all,
 )
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.errors import CoordqError
+from coordq.runtime.listeners.held_messages import HeldMessages
+from coordq.runtime.listeners.listener_groups import ListenerGroups
 from coordq.runtime.listeners.wakeup_waiter import WakeupWaiter
 from coordq.runtime.redis_outages import RefusalBackoff
+from coordq.runtime.worker.shared_claim_table import SharedClaimTable
 
 SETTLED_MAX: Final = 500
 """Verdicts in one call."""
-EXTENSIONS: Final = 3
-"""The visibility of a message that is being handled is extended so often within its length."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -43,7 +43,8 @@ _log = logging.getLogger("coordq.worker")
 class ShardConsumer:
     """The consumer of one shard. `start` it, `drain` it, `close` it.
 
-    on_received: called with what was taken. room: how many more messages may be taken.
+    on_received: called with what was taken. room: how many more messages may be taken. room_of:
+    the same for each listener of a group, by route.
     """
 
     def __init__(
@@ -52,18 +53,25 @@ class ShardConsumer:
         *,
         engine: AsyncEngine,
         name: str,
-        groups: Sequence[ConsumerGroup],
+        groups: ListenerGroups,
+        claim_table: SharedClaimTable,
         on_received: Callable[[ShardConsumer, Sequence[ReceivedEntry]], None],
         room: Callable[[], int],
+        room_of: Callable[[str], dict[str, int]],
     ) -> None:
         self.shard = shard
-        self.unsettled: dict[int, ReceivedEntry] = {}
-        """What was taken and not settled, by object: an entry that comes twice is settled twice."""
-        self.answered_s = clock.monotonic()
-        """When Redis last answered."""
+        visibility_s = min(group.visibility_s for group in groups.settings)
+        self.held = HeldMessages(shard, claim_table=claim_table, visibility_s=visibility_s)
         self._engine = engine
         self._name = name
-        self._groups = {group.name: group for group in groups}
+        self._groups = {version.group: version for version in groups.versions}
+        self._room_of = room_of
+        self.limits: ListenerLimits = {}
+        """How many messages of the current call each listener may get."""
+        self._without_room: list[tuple[str, str]] = []
+        """Group and route of the listeners that the last call took nothing for."""
+        self._calls = 0
+        self._flushes: list[asyncio.Event] = []
         self._others_mailboxes: tuple[str, ...] = ()
         """Mailboxes of others that are read in their place; this consumer does not create them."""
         self._on_received = on_received
@@ -81,14 +89,12 @@ class ShardConsumer:
             shard,
             engine=engine,
             consumer=name,
-            groups=groups,
+            groups=groups.settings,
             room=room,
+            limits=self._current_limits,
             on_wakeup=self._schedule_fetch,
             on_refusal=self._pause,
         )
-        self._all_settled = asyncio.Event()
-        """Everything that was taken is settled."""
-        self._all_settled.set()
         self._due: asyncio.TimerHandle | None = None
         self._connection: DedicatedConnection | None = None
         self._tasks = BackgroundTasks()
@@ -96,15 +102,18 @@ class ShardConsumer:
     # -- start and end -------------------------------------------------------------------------
 
     async def subscribe(self, names: Iterable[str] | None = None) -> None:
-        """Create all groups, or those of these names: from now on they miss no message."""
+        """Join all groups, or those of these names: from now on they miss no message."""
+        worker = self._name.rpartition("/")[0]
         for name in self._groups if names is None else names:
-            await self._engine.run(subscribe(self.shard, self._groups[name]))
+            await self._engine.run(
+                register_listeners(self.shard, worker, self._groups[name], "join")
+            )
 
     async def start(self) -> None:
         """Start to receive."""
         self._connection = await self._engine.dedicated(self.shard)
         self._tasks.keep_running(partial(self._work, self._connection))
-        self._tasks.keep_running(self._extend_visibility)
+        self._tasks.keep_running(partial(self.held.extend, self._engine, self._name))
         await self._wakeup_waiter.open()
 
     def drain(self) -> None:
@@ -112,10 +121,6 @@ class ShardConsumer:
         self._open = False
         self._wakeup_waiter.stop()
         self._wakeup.set()
-
-    async def wait_until_settled(self) -> None:
-        """Wait, after `drain`, until everything that was taken is settled."""
-        await self._all_settled.wait()
 
     async def close(self) -> None:
         """Close the connections. What is not settled goes to others when its visibility ends."""
@@ -132,9 +137,17 @@ class ShardConsumer:
     def settle(
         self, verdict: str, received: ReceivedEntry, *, delay_ms: int = 0, reason: str = ""
     ) -> None:
-        """Queue the verdict on an entry: a, n, d or r, see `bus.receive.Settlement`."""
+        """Queue the verdict on an entry, see `bus.receive.Settlement`."""
         self._verdicts.append((verdict, received, delay_ms, reason))
+        if verdict != "a":
+            self._fetch_wanted = True  # to learn when it is due again
         self._wakeup.set()
+
+    async def flush(self) -> None:
+        """Wait until Redis has all verdicts that were queued."""
+        self._flushes.append(flushed := asyncio.Event())
+        self._wakeup.set()
+        await flushed.wait()
 
     def read_mailboxes_of_others(self, names: Iterable[str]) -> None:
         """Read these mailboxes as well, in place of the former ones."""
@@ -148,20 +161,38 @@ class ShardConsumer:
         """Take more messages: there is room."""
         self._wakeup.set()
 
+    def _current_limits(self) -> ListenerLimits:
+        """The room of all listeners. Groups take turns in coming first."""
+        names = [*self._groups, *self._others_mailboxes]
+        first = self._calls % len(names)
+        return {name: self._room_of(name) for name in names[first:] + names[:first]}
+
+    def _wanted(self) -> int:
+        """How many messages to ask for now."""
+        wanted = self._fetch_wanted or any(
+            self._room_of(group).get(route) for group, route in self._without_room
+        )
+        return min(BATCH_MAX, self._room()) if self._open and wanted else 0
+
     async def _work(self, connection: DedicatedConnection) -> None:
         while True:
-            want = min(BATCH_MAX, self._room()) if self._open and self._fetch_wanted else 0
-            if not self._verdicts and not want:
+            want = self._wanted()
+            if not self._verdicts and not want and not self._flushes:
                 self._wakeup.clear()
                 await self._wakeup.wait()
                 continue
             batch, self._verdicts = self._verdicts[:SETTLED_MAX], self._verdicts[SETTLED_MAX:]
+            flushes = 0 if self._verdicts else len(self._flushes)
             try:
                 await self._exchange(connection, batch, want)
-                self._refusals.logged = False
             except CoordqError as error:
                 self._verdicts[:0] = batch
+                self._fetch_wanted = True
                 await self._pause(error)
+                continue
+            self._refusals.logged = False
+            for _ in range(flushes):
+                self._flushes.pop(0).set()
 
     async def _exchange(
         self,
@@ -169,34 +200,40 @@ class ShardConsumer:
         batch: Sequence[tuple[str, ReceivedEntry, int, str]],
         want: int,
     ) -> None:
+        limits = self.limits = self._current_limits()
+        if want:
+            self._calls += 1
+            self._fetch_wanted = False  # before the call: a wake-up may come during it
+            self._without_room = [
+                (group, route)
+                for group in limits
+                for route, room in limits[group].items()
+                if not room
+            ]
         taken = await connection.run(
             ack_and_receive(
                 self.shard,
                 self._name,
-                [*self._groups, *self._others_mailboxes],
+                [*limits],
                 limit=want,
                 nonce=next(self._nonces),
                 settlements=_settlements(batch),
                 is_first_call=not self._joined,
+                listener_limits=limits,
+                interrupt_wait=self._wakeup_waiter.resume(limits),
             )
         )
         self._joined = True
-        self.answered_s = clock.monotonic()
-        for _, received, _, _ in batch:
-            self.unsettled.pop(id(received), None)
-        if not self.unsettled:
-            self._all_settled.set()
+        settled = (received for verdict, received, _, _ in batch if verdict != "s")
+        self.held.update(settled=settled, taken=taken.entries)
         missing = [name for name in taken.missing_groups if name in self._groups]
-        if missing:
-            await self.subscribe(missing)
         if want:
             self._receive(taken, want, again=bool(missing))
+        if missing:
+            await self.subscribe(missing)
 
     def _receive(self, taken: ReceiveResult, want: int, *, again: bool) -> None:
-        if taken.entries:
-            self.unsettled.update((id(received), received) for received in taken.entries)
-            self._all_settled.clear()
-        self._fetch_wanted = taken.more or len(taken.entries) >= want or again
+        self._fetch_wanted |= taken.more or len(taken.entries) >= want or again
         if not self._fetch_wanted:
             self._wakeup_waiter.enable()
         if taken.next_due_ms is not None:
@@ -218,35 +255,6 @@ class ShardConsumer:
 
     async def _pause(self, error: CoordqError) -> None:
         await self._refusals.pause("receiving messages", error)
-
-    # -- visibility ----------------------------------------------------------------------------
-
-    @property
-    def visibility_s(self) -> float:
-        """The shortest visibility of the groups."""
-        return min(group.visibility_s for group in self._groups.values())
-
-    @property
-    def silent_s(self) -> float:
-        """For how many seconds Redis has not answered."""
-        return clock.monotonic() - self.answered_s
-
-    async def _extend_visibility(self) -> None:
-        """Extend the visibility of what is being handled, for ever."""
-        pause_s = self.visibility_s / EXTENSIONS
-        while True:
-            await asyncio.sleep(pause_s)
-            if not self.unsettled:
-                continue
-            try:
-                async with asyncio.timeout(pause_s):
-                    await self._engine.run(
-                        extend_visibility(self.shard, self._name, [*self.unsettled.values()])
-                    )
-                self.answered_s = clock.monotonic()
-            except (CoordqError, TimeoutError) as error:
-                why = str(error) or "no answer"
-                _log.warning("the visibility of messages could not be extended: %s", why)
 
 
 def _nonces() -> Iterator[str]:

@@ -1,6 +1,7 @@
 """Wakes an idle consumer: by an entry that publishers leave for it, or by a check now and then.
 
-Publishers leave a wake-up for one of the consumers that wait. A consumer without room passes it on.
+Publishers leave a wake-up for one of the consumers that wait. A consumer without room passes it on,
+and ignores the wake-ups of that group or listener until it has room again.
 A wake-up can be lost with the consumer that took it. So every few seconds plain commands check
 whether there are messages anyway: that is cheaper than to receive, mostly in vain.
 """
@@ -16,7 +17,7 @@ from typing import Final
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.receive import extend_visibility
+from coordq.bus.receive import ListenerLimits, extend_visibility
 from coordq.client.prefetch_buffer import EVENTS_EVERY_S
 from coordq.engine import bus_keys, keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
@@ -25,6 +26,7 @@ from coordq.errors import CoordqError
 BLOCK_S: Final = 2.0
 BLOCK_MAX_S: Final = 6.0
 """A third of the visibility, within these bounds: so expired messages are seen in time."""
+MARKER_MS: Final = 60_000
 SIGN_OF_LIFE_S: Final = 20.0
 """How often Redis hears of the consumer at least: after a minute it counts as dead."""
 
@@ -32,7 +34,8 @@ SIGN_OF_LIFE_S: Final = 20.0
 class WakeupWaiter:
     """Waits for one consumer on one shard. `enable` it after each fetch that found nothing.
 
-    room: how many messages the consumer would take. on_wakeup: called when there may be some.
+    room: how many messages the consumer would take. limits: the same for each of its groups and
+    their listeners. on_wakeup: called when there may be messages.
     on_refusal: awaited when Redis refuses a command.
     """
 
@@ -44,6 +47,7 @@ class WakeupWaiter:
         consumer: str,
         groups: Sequence[ConsumerGroup],
         room: Callable[[], int],
+        limits: Callable[[], ListenerLimits],
         on_wakeup: Callable[[], None],
         on_refusal: Callable[[CoordqError], Awaitable[None]],
     ) -> None:
@@ -55,6 +59,9 @@ class WakeupWaiter:
         visibility_s = min(group.visibility_s for group in groups)
         self._block_s = max(BLOCK_S, min(BLOCK_MAX_S, visibility_s / 3))
         self._room = room
+        self._limits = limits
+        self._ignored: set[str] = set()
+        """Names of the markers that it does not wait for."""
         self._on_wakeup = on_wakeup
         self._on_refusal = on_refusal
         self._enabled = asyncio.Event()
@@ -95,23 +102,51 @@ class WakeupWaiter:
         """Wait for no more wake-ups: a fetch is on its way."""
         self._enabled.clear()
 
+    def resume(self, limits: ListenerLimits) -> bool:
+        """Wait again for all that have room now; true if the current wait has to be interrupted."""
+        if not self._ignored:
+            return False
+        resumed = self._ignored & {name for name, room in _markers(limits).items() if room}
+        self._ignored -= resumed
+        return bool(resumed)
+
     async def _watch(self, connection: DedicatedConnection, names: Sequence[str]) -> None:
         root = keys.root(self._engine.namespace, self._shard)
-        wakeup_keys = [bus_keys.marker(root, name) for name in names]
+        markers = {bus_keys.marker(root, name).encode(): name for name in _markers(self._limits())}
+        interrupt = bus_keys.marker(root, f"|{self._consumer}")
         block_s = EVENTS_EVERY_S if self._reads_events else self._block_s
         while True:
             await self._enabled.wait()
+            watched = [key for key, name in markers.items() if name not in self._ignored]
             try:
                 timeout_s = block_s * random.uniform(0.9, 1.0)
-                wakeup = await connection.block("BZPOPMIN", *wakeup_keys, timeout_s=timeout_s)
-                if wakeup is None and not await self._may_have_messages(connection, root, names):
+                wakeup = await connection.block(
+                    "BZPOPMIN", interrupt, *watched, timeout_s=timeout_s
+                )
+                if wakeup is None:
+                    if not await self._may_have_messages(connection, root, names):
+                        continue
+                elif wakeup[0] not in markers:
                     continue
-                if wakeup is not None and not self._room():
-                    key, member, score = wakeup
-                    await connection.execute("ZADD", key, score, member)  # for one that has room
+                elif not self._has_room(markers[wakeup[0]]):
+                    await self._pass_on(connection, *wakeup)
             except CoordqError as error:
                 await self._on_refusal(error)
             self._on_wakeup()
+
+    def _has_room(self, marker: str) -> bool:
+        if not self._room():
+            return False
+        if not _markers(self._limits()).get(marker):
+            self._ignored.add(marker)
+        return marker not in self._ignored
+
+    @staticmethod
+    async def _pass_on(
+        connection: DedicatedConnection, key: bytes, member: bytes, score: bytes
+    ) -> None:
+        """Put a wake-up back, for a consumer that has room."""
+        await connection.attempt(("ZADD", key, score, member), ("PEXPIRE", key, MARKER_MS))
 
     async def _may_have_messages(
         self, connection: DedicatedConnection, root: str, names: Sequence[str]
@@ -128,3 +163,13 @@ class WakeupWaiter:
         groups = ("HMGET", bus_keys.groups(root), *self._names)
         replies = await connection.attempt(groups, ("EXISTS", *some))
         return replies is None or None in replies[0] or replies[1] > 0
+
+
+def _markers(limits: ListenerLimits) -> dict[str, int]:
+    """The names of the markers of all groups and their listeners, with the room of each."""
+    markers = {}
+    for group, routes in limits.items():
+        markers[group] = max(routes.values())
+        for route, room in routes.items():
+            markers[f"{group}|{route}"] = room
+    return markers

@@ -99,6 +99,7 @@ class ChildPool:
         self._on_change = on_change
         self._generation = 0
         self._deaths = [0] * settings.processes
+        self._consumer_numbers = [0] * settings.processes
         self._confirmed = [0] * engine.shards
         self._background = BackgroundTasks(on_failure)
         self._restarts = BackgroundTasks(on_failure)
@@ -131,6 +132,7 @@ class ChildPool:
         )
         for shard, moment_ns in enumerate(self._confirmed):
             claim_table.confirm(shard, moment_ns)
+        claim_table.put(CounterField.CONSUMER, self._consumer_number(index))
         child = await self._spawn_child(
             self._settings,
             worker=self._worker,
@@ -143,6 +145,14 @@ class ChildPool:
         self._background.start(self._watch(child))
         if self._end is not None:  # the pool was closed while the process was being started
             self._end(child)
+
+    def _consumer_number(self, index: int) -> int:
+        """A child takes over the name and messages of its predecessor only if that has exited."""
+        alike = (one.claim_table for one in self.children if one.index == index)
+        in_use = {table.get(CounterField.CONSUMER) for table in alike}
+        if self._consumer_numbers[index] in in_use:
+            self._consumer_numbers[index] = min(set(range(len(in_use) + 1)) - in_use)
+        return self._consumer_numbers[index]
 
     async def _watch(self, child: ChildProcess) -> None:
         listening = self._background.start(self._listen(child))

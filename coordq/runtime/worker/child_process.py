@@ -44,6 +44,7 @@ class ChildProcess:
         self.index = index
         self.generation = generation
         self.name = f"{worker}/{index}.{generation}"
+        self.consumer = claim_table.consumer_name(f"{worker}/{index}")
         self.claim_table = claim_table
         self.phase = ChildPhase.STARTING
         self.started_at = clock.monotonic()
@@ -146,6 +147,8 @@ class ChildProcess:
         if self.blamed is not None:
             return set(self.blamed)
         if exit_code == 0 and self.exit_announced:
+            return set()
+        if self.claim_table.get(CounterField.SUSPECT_MESSAGE):
             return set()
         suspects = {one.member for one in claims if one.phase is ClaimPhase.SUSPECT}
         return suspects or {one.member for one in claims if one.phase is ClaimPhase.RUNNING}

@@ -6,7 +6,8 @@ So the parent can extend the leases of a child whose event loop is blocked, and 
 of one that was killed, without asking it.
 
     header  64-bit words: the child's tick, counters, histograms, and a row of counters per agent
-    shards  one word each: when the parent last got an answer from Redis, in monotonic nanoseconds
+    shards  two words each, in monotonic nanoseconds: when the parent last got an answer from Redis,
+            and when the messages of the child were last extended
     slots   64 bytes each: checksum, deadline, phase, length, member ("id|fence")
 
 A word is written by one machine instruction. A slot is not, so it starts with a checksum of the
@@ -50,7 +51,7 @@ _EMPTY: Final = bytes(SLOT_SIZE)
 
 
 class CounterField(IntEnum):
-    """The words of the header. The child writes all but the first three."""
+    """The words of the header. The child writes all but the first three and the last."""
 
     MAGIC = 0
     SLOTS = 1
@@ -65,6 +66,12 @@ class CounterField(IntEnum):
     """Sum of the times for which slots were taken."""
     WORKED_MS = 9
     """Sum of the times for which handlers ran in them."""
+    LISTENER_DEADLINE = 10
+    """When the parent may kill the child for a listener, in monotonic nanoseconds; 0 for never."""
+    SUSPECT_MESSAGE = 11
+    """1 while a message runs alone: then no task is blamed for a crash."""
+    CONSUMER = 12
+    """Tells the child from predecessors that are still draining, as a consumer of messages."""
 
 
 class Histogram(IntEnum):
@@ -159,6 +166,20 @@ class SharedClaimTable:
         """Called by the parent: a shard answered the heartbeat that was sent at `moment_ns`."""
         self._words[_HEAD_WORDS + shard] = moment_ns
 
+    def extended_s(self, shard: int) -> float:
+        """When the child's messages on a shard were last extended, in monotonic seconds."""
+        return self._words[_HEAD_WORDS + self.shards + shard] / 1e9
+
+    def mark_extended(self, shard: int, moment_s: float) -> None:
+        """Called by both: a shard answered the extension that was sent at `moment_s`."""
+        latest_s = max(moment_s, self.extended_s(shard))
+        self._words[_HEAD_WORDS + self.shards + shard] = int(latest_s * 1e9)
+
+    def consumer_name(self, process: str) -> str:
+        """The child's name as a consumer of messages. process: `<worker>/<index>`."""
+        number = self.get(CounterField.CONSUMER)
+        return f"{process}-{number}" if number else process
+
     # -- slots ---------------------------------------------------------------------------------
 
     def write(
@@ -218,7 +239,7 @@ def _decode(slot: int, raw: bytes) -> ClaimRecord | None:
 
 def _slots_at(shards: int) -> int:
     """The offset of the first slot: after the words, at a multiple of the slot size."""
-    return -(-(_HEAD_WORDS + shards) * 8 // SLOT_SIZE) * SLOT_SIZE
+    return -(-(_HEAD_WORDS + 2 * shards) * 8 // SLOT_SIZE) * SLOT_SIZE
 
 
 def _anonymous_file() -> int:

@@ -18,6 +18,7 @@ from coordq.durations import format_duration
 from coordq.runtime.worker.child_pool import ChildPool
 from coordq.runtime.worker.child_process import ChildPhase, ChildProcess
 from coordq.runtime.worker.settings import WorkerSettings
+from coordq.runtime.worker.shared_claim_table import CounterField
 
 CHECK_MAX_S: Final = 1.0
 CHECK_MIN_S: Final = 0.1
@@ -91,3 +92,10 @@ class StallDetector:
                 overdue[0].member.partition("|")[0],
             )
             child.kill(frozenset(one.member for one in overdue))
+        elif 0 < child.claim_table.get(CounterField.LISTENER_DEADLINE) < now_ns:
+            _log.error(
+                "child %d (pid %d) is killed: a listener is past its timeout, the loop is blocked",
+                child.index,
+                child.pid,
+            )
+            child.kill(frozenset())

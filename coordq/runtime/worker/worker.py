@@ -30,6 +30,7 @@ from coordq.runtime.worker.child_pool import ChildPool, SpawnChild
 from coordq.runtime.worker.child_process import ChildPhase, ChildProcess
 from coordq.runtime.worker.heartbeat import Heartbeat
 from coordq.runtime.worker.ipc import Message
+from coordq.runtime.worker.listener_heartbeat import ListenerHeartbeat
 from coordq.runtime.worker.schedule_registrar import ScheduleRegistrar
 from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.shutdown import Shutdown, ShutdownStage
@@ -71,6 +72,7 @@ class Worker:
         self._engine: AsyncEngine
         self._child_pool: ChildPool
         self._heartbeat: Heartbeat
+        self._listeners: ListenerHeartbeat
         self._registrar: AgentRegistrar
         self._schedules: ScheduleRegistrar
 
@@ -102,6 +104,9 @@ class Worker:
             child_pool=self._child_pool,
             info=self._info,
         )
+        self._listeners = ListenerHeartbeat(
+            self._engine, worker=self._name, child_pool=self._child_pool
+        )
         self._registrar = AgentRegistrar(
             self._engine, worker=self._name, incarnation=lambda: self._heartbeat.incarnation
         )
@@ -129,6 +134,7 @@ class Worker:
         settings = self._settings
         for shard in range(self._engine.shards):
             self._loops.start(self._heartbeat.run(shard))
+            self._loops.start(self._listeners.renew(shard))
             self._loops.start(
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
@@ -158,6 +164,7 @@ class Worker:
         await self._health.close()
         await self._schedules.flush()
         await self._registrar.unregister()
+        await self._listeners.leave()
         await self._heartbeat.leave()
         failed = self._child_pool.failure and not self._child_pool.ever_served
         code = 1 if failed or self._failed or self._shutdown.stage is ShutdownStage.KILLED else 0
@@ -197,6 +204,7 @@ class Worker:
         match message.get("event"):
             case "ready":
                 self._log_agents(child)
+                self._watch_listeners(child, message)
                 if message["example"] not in ("", self._example):
                     self._example = message["example"]
                     _log.info("Try: %s", self._example)
@@ -215,6 +223,12 @@ class Worker:
                 self._burst.on_idle(
                     child, message["round"], message["started"], self._child_pool.children
                 )
+
+    def _watch_listeners(self, child: ChildProcess, ready: Message) -> None:
+        self._listeners.add_child(child, ready)
+        if ready["groups"]:
+            for shard in range(self._engine.shards):
+                self._loops.start(self._listeners.extend(child, shard, ready["visibilities_s"]))
 
     def _log_agents(self, child: ChildProcess) -> None:
         tasks = [task for agent in child.agents for task in agent["tasks"]]

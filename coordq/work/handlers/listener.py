@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from coordq.errors import InvalidAgent, InvalidArguments, InvalidInput
 from coordq.names import check_name
@@ -177,7 +177,15 @@ def _check_flag(option: str, given: Any) -> bool:
     return given
 
 
-def find_listener(listeners: Collection[Listener], kind: str) -> Listener | None:
+class _KindProtocol(Protocol):
+    @property
+    def kind(self) -> str: ...
+
+
+L = TypeVar("L", bound=_KindProtocol)
+
+
+def find_listener(listeners: Collection[L], kind: str) -> L | None:
     """The listener of a mailbox that takes messages of this kind, or None."""
     fallback = None
     for one in listeners:

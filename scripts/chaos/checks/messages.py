@@ -27,7 +27,7 @@ from coordq.ids import shard_of
 
 CALLS_TO_REDIS: Final = 3
 """After so many calls of its process an acknowledgement is in Redis; one more than necessary."""
-FAILURES: Final = ("exception: ", "too many deliveries")
+FAILURES: Final = ("exception: ", "too many deliveries", "crashed: ")
 """How the reasons of dead letters begin: a handler failed, or workers died."""
 STOPPED_MS: Final = 5_000
 """A message may have been published so long before its run, when its worker was stopped."""

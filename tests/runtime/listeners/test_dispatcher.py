@@ -151,10 +151,13 @@ def test_handlers_take_turns() -> None:
 
 
 def test_number_of_prefetched_messages_depends_on_the_duration() -> None:
-    """Slow handlers prefetch no more messages than run at once."""
+    """Slow handlers prefetch nothing, nor do those whose pace is unknown."""
 
     async def slow(_: str) -> bool:
         await asyncio.sleep(0.3)
+        return True
+
+    async def quick(_: str) -> bool:
         return True
 
     dispatcher, _ = run(slow, "a", slots=2)
@@ -162,8 +165,10 @@ def test_number_of_prefetched_messages_depends_on_the_duration() -> None:
         agent.listeners.values(), handle=cast("Any", None), on_room=lambda: None, slots=2
     )
 
-    assert dispatcher.room() == 2
-    assert fresh.room() > 2
+    listener = agent.listeners["@ada.first"]
+    assert dispatcher.room_of(listener) == fresh.room_of(listener) == 2
+    assert dispatcher.room() == fresh.room() == 1, "free slots are filled in several calls"
+    assert run(quick, "a" * 50, slots=2)[0].room() > 2
 
 
 def test_messages_that_have_not_started_can_be_released() -> None:

@@ -14,7 +14,6 @@ from tests.runtime.message_agents import (
     ReadNotes,
     dead_messages,
     redelivery_ms,
-    released,
     send,
     unacknowledged,
 )
@@ -52,8 +51,8 @@ def test_message_handlers_support_middleware_dependencies_and_threads(
 def test_failed_message_is_retried_and_becomes_a_dead_letter(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
-    """The dead letter has the type and the message of the error."""
-    new_listening_worker()
+    """The dead letter has the type, the message and the traceback of the error."""
+    worker = new_listening_worker()
 
     send(client, "rough.sea", {"number": 5})
 
@@ -62,6 +61,8 @@ def test_failed_message_is_retried_and_becomes_a_dead_letter(
     assert notes("fails") == [["5", "1"], ["5", "2"]]
     assert letter.reason == "exception: ValueError: unlucky 5"
     assert (letter.group, letter.deliveries) == ("ada.fails", 2)
+    assert "in fails" in letter.to_json()["traceback"]
+    assert "in fails" in worker.log()
 
 
 @pytest.mark.parametrize(
@@ -131,7 +132,7 @@ def test_concurrency_of_a_message_handler_is_respected(
     wait_until(lambda: len(notes("gated")) == 5, what="the rest")
 
 
-def test_draining_worker_finishes_running_messages_and_releases_the_others(
+def test_draining_worker_finishes_running_messages_and_leaves_the_others(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:
     """A deployment delays no message."""
@@ -141,7 +142,8 @@ def test_draining_worker_finishes_running_messages_and_releases_the_others(
     wait_until(lambda: len(notes("gated")) == 2, what="two starts")
 
     first.signal(signal.SIGTERM)
-    wait_until(lambda: released(client, "ada.gated") == 3, what="the others to be released")
+    wait_until(lambda: "draining" in first.log(), what="the drain")
+    assert unacknowledged(client, "ada.gated") == 2, "it holds only what it runs"
     gate.touch()
     assert first.wait() == 0
     assert len(notes("gated")) == 2, "no other message was started"

@@ -1,0 +1,66 @@
+"""The listeners that the workers of a consumer group have, for each version of their code."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, Literal, NamedTuple
+
+from coordq.bus.consumer_group import ConsumerGroup
+from coordq.engine.call import Call
+from coordq.json_fields import read_json
+from coordq.stored_data import READ_ERRORS
+
+RENEW_S: Final = 10.0
+"""How often a worker renews its registration, which lasts three times as long."""
+
+
+class RegisteredListener(NamedTuple):
+    """What other workers know about a listener."""
+
+    route: str
+    """A hash that is the same for listeners that take the same messages and read them alike."""
+    kind: str
+    patterns: Sequence[str]
+
+
+class GroupVersion(NamedTuple):
+    """A group as one version of the code defines it. `group_version` makes one."""
+
+    group: str
+    id: str
+    text: str
+    """Two lines: the settings of the group, and its listeners as JSON."""
+
+
+def group_version(group: ConsumerGroup, listeners: Sequence[RegisteredListener]) -> GroupVersion:
+    """The version of a group that has these settings and listeners."""
+    text = f"{group.text()}\n{json.dumps(listeners, separators=(',', ':'))}"
+    return GroupVersion(group.name, hashlib.sha256(text.encode()).hexdigest()[:12], text)
+
+
+def register_listeners(
+    shard: int, worker: str, version: GroupVersion, action: Literal["join", "renew", "leave"]
+) -> Call[int]:
+    """Make a worker a member of a group, keep it one, or end that. Every shard needs the call."""
+    return Call("bus/register_listeners", shard, (action, worker, *version), int)
+
+
+def get_listeners(shard: int, group: str) -> Call[list[list[RegisteredListener]]]:
+    """The listeners of each version of a group that has a live member."""
+    return Call("bus/get_listeners", shard, (group,), _read_versions)
+
+
+def _read_versions(reply: Any) -> list[list[RegisteredListener]]:
+    versions = []
+    for text in sorted(reply):
+        with suppress(*READ_ERRORS):
+            versions.append(
+                [
+                    RegisteredListener(str(route), str(kind), tuple(map(str, patterns)))
+                    for route, kind, patterns in read_json(text.partition(b"\n")[2])
+                ]
+            )
+    return versions

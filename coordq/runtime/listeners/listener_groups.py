@@ -1,0 +1,106 @@
+"""The consumer groups of a child's listeners, and the search for the listener of a message.
+
+A message that no listener of this child takes, or can read, may be meant for another version of
+the code. The listeners of all live versions are registered in Redis.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from functools import lru_cache
+from typing import Final, TypeVar
+
+from coordq import clock
+from coordq.bus.consumer_group import ConsumerGroup
+from coordq.bus.listener_registry import RegisteredListener, get_listeners, group_version
+from coordq.bus.message import Message
+from coordq.engine.async_engine import AsyncEngine
+from coordq.runtime.executor.rerouter import listener_route
+from coordq.topics import matches
+from coordq.work.handlers.listener import Listener, find_listener
+
+PROCESS_GROUP: Final = ":"
+"""Separates the group of a fan-out listener from the process, each of which has its own group."""
+GAP_TOPIC: Final = "bus.gap"
+"""Tells any listener of events that some were missed. It is not stored, so it cannot be parked."""
+
+_matches = lru_cache(maxsize=4096)(matches)
+L = TypeVar("L", Listener, RegisteredListener)
+
+
+class ListenerGroups:
+    """The groups of one child. process: its name, which is the same after a restart."""
+
+    def __init__(self, engine: AsyncEngine, listeners: Iterable[Listener], *, process: str) -> None:
+        self._engine = engine
+        self.listeners: dict[str, list[Listener]] = {}
+        """By group."""
+        self.routes: dict[str, str] = {}
+        """By the name of a listener."""
+        for one in listeners:
+            self.listeners.setdefault(_group_name(one, process), []).append(one)
+            self.routes[one.name] = listener_route(one)
+        self.settings = [_group(name, members) for name, members in self.listeners.items()]
+        self.versions = [group_version(one, self._registered(one.name)) for one in self.settings]
+        self._locks: dict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._live: dict[tuple[int, str], tuple[float, list[list[RegisteredListener]]]] = {}
+        """By shard and group: when its versions were requested, and their listeners."""
+
+    def _registered(self, group: str) -> list[RegisteredListener]:
+        return [
+            RegisteredListener(self.routes[one.name], one.kind, one.patterns)
+            for one in self.listeners[group]
+        ]
+
+    def own_listener(self, group: str, message: Message) -> Listener | None:
+        """The listener of this child that takes a message of a group."""
+        return _listener_for(self.listeners[group], group, message)
+
+    async def other_route(
+        self, shard: int, group: str, message: Message, *, tried: Collection[str]
+    ) -> str:
+        """The route of a live listener that takes a message and was not tried; "" without one.
+
+        Calls at the same time share one request. Raises CoordqError.
+        """
+        asked = clock.monotonic()
+        async with self._locks[shard]:
+            if (shard, group) not in self._live or self._live[shard, group][0] <= asked:
+                began = clock.monotonic()
+                self._live[shard, group] = (
+                    began,
+                    await self._engine.run(get_listeners(shard, group)),
+                )
+        found = (_listener_for(one, group, message) for one in self._live[shard, group][1])
+        return next((one.route for one in found if one and one.route not in tried), "")
+
+
+def _listener_for(listeners: Sequence[L], group: str, message: Message) -> L | None:
+    if group[0] == "@":
+        return find_listener(listeners, message.kind)
+    for one in listeners:
+        for pattern in one.patterns:
+            if _matches(pattern, message.channel):
+                return one
+    return listeners[0] if listeners and message.channel == GAP_TOPIC else None
+
+
+def _group_name(one: Listener, consumer: str) -> str:
+    if not one.fanout:
+        return one.group
+    own = "".join(letter if letter.isalnum() else "-" for letter in consumer)
+    return f"{one.group}{PROCESS_GROUP}{own}"[:100]
+
+
+def _group(name: str, members: Sequence[Listener]) -> ConsumerGroup:
+    """The group of some listeners, with settings that suit all of them."""
+    return ConsumerGroup(
+        name,
+        tuple(dict.fromkeys(pattern for one in members for pattern in one.patterns)),
+        visibility_s=max(one.visibility_s for one in members),
+        max_deliveries=max(one.max_deliveries for one in members),
+        ordered=any(one.ordered for one in members),
+        ephemeral=any(one.fanout for one in members),
+    )

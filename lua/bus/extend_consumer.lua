@@ -1,0 +1,20 @@
+--[[
+bus/extend_consumer: keeps all messages of a consumer for another visibility time, however many they are.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  consumer  a worker's child that is alive, but cannot extend them itself
+ARGV[2]  keep_ms   the longest visibility time of its groups
+
+Returns  1
+
+STRING bus:consumer-extended:<consumer> has the time of the call. bus/ack_and_receive reads it before it takes a message
+away from that consumer.
+]]
+-- first, as Redis allows it at maxmemory
+redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
+--- @include lib/clock
+local moment = string.format('%.0f', now)
+redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', moment, ARGV[1])
+redis.call('SET', KEYS[1] .. 'bus:consumer-extended:' .. ARGV[1], moment, 'PX', ARGV[2])
+return 1

@@ -1,0 +1,93 @@
+--[[
+bus/register_listeners: records what a worker asks of a consumer group, and gives the group what all its workers ask.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  action    join | renew | leave
+ARGV[2]  worker    its name
+ARGV[3]  group     its name
+ARGV[4]  version   a hash of the text
+ARGV[5]  text      settings and listeners, see lib/group_versions
+
+Returns  1
+
+The group gets the patterns of all versions, and the largest of their settings. A version is removed 30 s after its last
+renewal, or 5 s after its last worker has left: by a worker that has renewed in time itself, so that an outage of Redis
+removes nothing. A worker that joins after all others have left replaces their versions at once.
+]]
+-- first, as Redis allows it at maxmemory: a full Redis needs workers that drain it
+redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
+--- @include lib/clock
+--- @include lib/group
+--- @include lib/group_versions
+--- @include lib/save_group
+local LEASE_MS, RESTART_MS, KEEP_MS, PAGE = 30000, 5000, 86400000, 100
+local action, worker, group = ARGV[1], ARGV[2], ARGV[3]
+local versions_key, members = KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARGV[4])
+
+local function add_member(name, for_ms)
+  redis.call('ZADD', members, string.format('%.0f', now + for_ms), name)
+  redis.call('PEXPIRE', members, KEEP_MS)
+  local expired = redis.call('ZRANGEBYSCORE', members, '-inf', string.format('%.0f', now), 'LIMIT', 0, PAGE)
+  if #expired > 0 then redis.call('ZREM', members, unpack(expired)) end
+end
+
+-- Removes the other versions that have ended. Returns the texts of the rest, and whether any was removed.
+local function remove_ended()
+  local versions, texts, removed = read_versions(group), {}, false
+  local in_time = action == 'renew' and tonumber(redis.call('ZSCORE', members, worker) or 0) > now + LEASE_MS / 2
+  local all_left = action == 'join'
+  for _, version in ipairs(versions) do all_left = all_left and version.left end
+  for _, version in ipairs(versions) do
+    if version.id ~= ARGV[4] and (all_left or in_time and not version.kept) then
+      redis.call('HDEL', versions_key, version.id)
+      redis.call('UNLINK', members_key(group, version.id))
+      removed = true
+    elseif version.id ~= ARGV[4] then
+      texts[#texts + 1] = version.text
+    end
+  end
+  return texts, removed
+end
+
+-- Returns the settings that suit all versions, and whether they include events.
+local function merge(texts)
+  local numbers, patterns, seen = { 0, 0, 0, 0, 0, 0 }, {}, {}
+  table.sort(texts)
+  for _, text in ipairs(texts) do
+    local line, at = string.match(text, '^[^\n]*'), 0
+    for word in string.gmatch(parse_group_settings(line) and line or '', '[^ ]+') do
+      at = at + 1
+      if at <= #numbers then
+        numbers[at] = math.max(numbers[at], tonumber(word) or 0)
+      elseif not seen[word] then
+        seen[word], patterns[#patterns + 1] = true, ' ' .. word
+      end
+    end
+  end
+  return string.format('%.0f %.0f %.0f %.0f %.0f %.0f', unpack(numbers)) .. table.concat(patterns), numbers[6] == 1
+end
+
+-- Whether the group is gone, or has lost a pattern of this worker.
+local function lacks_own_patterns()
+  local settings = get_group_settings(group)
+  if not settings then return true end
+  for pattern in string.gmatch(parse_group_settings(string.match(ARGV[5], '^[^\n]*')).patterns, ' [^ ]+') do
+    if not string.find(settings.patterns .. ' ', pattern .. ' ', 1, true) then return true end
+  end
+  return false
+end
+
+if action == 'leave' then
+  if redis.call('ZREM', members, worker) == 1 then add_member(LEFT, RESTART_MS) end
+  return 1
+end
+local texts, removed = remove_ended()
+add_member(worker, LEASE_MS)
+local added = redis.call('HSET', versions_key, ARGV[4], ARGV[5]) == 1
+redis.call('PEXPIRE', versions_key, KEEP_MS)
+if action == 'join' or added or removed or lacks_own_patterns() then
+  texts[#texts + 1] = ARGV[5]
+  save_group(group, merge(texts))
+end
+return 1

@@ -1,0 +1,30 @@
+--[[
+lib/group_versions: reads which versions of the code the workers of a consumer group run.
+
+HASH bus:group-versions:<group>: version -> its settings (see lib/group), a newline, its listeners as JSON
+ZSET bus:group-members:<group>|<version>: worker -> until when it counts as live, in milliseconds. The member - stands
+  for those that have just left, and may be restarting.
+Both expire a day after the last renewal.
+]]
+local LEFT = '-'
+
+local function members_key(group, version)
+  return KEYS[1] .. 'bus:group-members:' .. group .. '|' .. version
+end
+
+-- Returns the versions of a group. live: a lease of a worker has not expired; left: all of its workers have left;
+-- kept: it is live, or a worker has just left.
+local function read_versions(group)
+  local versions, all = {}, redis.call('HGETALL', KEYS[1] .. 'bus:group-versions:' .. group)
+  for i = 1, #all, 2 do
+    local version = { id = all[i], text = all[i + 1], left = true }
+    local newest = redis.call('ZREVRANGE', members_key(group, version.id), 0, 1, 'WITHSCORES')
+    for at = 1, #newest, 2 do
+      local current = tonumber(newest[at + 1]) > now
+      version.kept = version.kept or current
+      if newest[at] ~= LEFT then version.live, version.left = version.live or current, false end
+    end
+    versions[#versions + 1] = version
+  end
+  return versions
+end

@@ -1,0 +1,69 @@
+"""Lost-reply cases for the scripts and verdicts that only workers use."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coordq.bus.consumer_group import ConsumerGroup
+from coordq.bus.listener_registry import (
+    RegisteredListener,
+    get_listeners,
+    group_version,
+    register_listeners,
+)
+from coordq.bus.receive import ReceiveResult, ack_and_receive, extend_consumer, settle_all
+from coordq.engine import bus_keys
+from coordq.engine.call import Call
+from tests.bus.bus_shard import BusShard
+from tests.bus.lost_reply_cases import Check, case
+
+LISTENERS = [RegisteredListener("new", "", ("t.*",))]
+VERSION = group_version(ConsumerGroup("g", ("t.*",)), LISTENERS)
+
+
+@case
+def join_group(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The worker is a member once."""
+
+    def check(_: int) -> None:
+        assert bus.execute("ZCARD", bus_keys.group_members(bus.root, "g", VERSION.id)) == 1
+
+    return register_listeners(0, "w", VERSION, "join"), check
+
+
+@case
+def list_listeners(bus: BusShard) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    bus.run(register_listeners(0, "w", VERSION, "join"))
+
+    def check(reply: Any) -> None:
+        assert reply == [LISTENERS]
+
+    return get_listeners(0, "g"), check
+
+
+@case
+def extend_blocked_consumer(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The note of the extension expires."""
+
+    def check(_: int) -> None:
+        assert bus.execute("PTTL", bus_keys.consumer_extended(bus.root, "w/0")) > 0
+
+    return extend_consumer(0, "w/0", keep_s=60), check
+
+
+@case
+def park_and_receive_message(bus: BusShard) -> tuple[Call[Any], Check]:
+    """It is still the first delivery, and the repeated reply says who could not read it."""
+    bus.new_group("g", "t.*")
+    bus.publish("t.x", 1)
+    taken = bus.run(ack_and_receive(0, "w/0", ["g"], limit=1, nonce="1")).entries
+    parked = settle_all("p", taken, delay_ms=60_000, reason="new old")
+
+    def check(reply: ReceiveResult) -> None:
+        assert [(one.attempt, one.tried) for one in reply.entries] == [(1, ("old",))]
+
+    limits = {"g": {"new": 1}}
+    return ack_and_receive(
+        0, "w/0", ["g"], limit=1, nonce="2", settlements=parked, listener_limits=limits
+    ), check
