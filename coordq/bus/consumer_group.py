@@ -105,17 +105,20 @@ def read_group(name: str, text: bytes) -> ConsumerGroup | None:
     words = text.decode(errors="replace").split(" ")
     try:
         visibility, deliveries, ordered, ephemeral, abandon, _ = map(int, words[:6])
-        return ConsumerGroup(
+        group = ConsumerGroup(
             name,
-            tuple(words[6:]),
+            (),
             visibility / 1000,
             deliveries,
             ordered == 1,
             ephemeral == 1,
             abandon / 1000,
         )
+        # the versions of a group may together have more patterns than each may ask for
+        object.__setattr__(group, "patterns", tuple(map(check_pattern, words[6:])))
     except ValueError:
         return None
+    return group
 
 
 def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Call[bool]:

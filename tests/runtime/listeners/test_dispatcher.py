@@ -35,11 +35,11 @@ async def second() -> None:
     """Handles at most two messages at once."""
 
 
-def claim(topic: str, number: int) -> MessageClaim:
+def claim(topic: str, number: int, priority: str = "normal") -> MessageClaim:
     """Return a message for the handler of that topic."""
     entry = ReceivedEntry("g", f"n{topic}.x", f"{number}-0", 2, 1, b"", b"{}")
     name = "@ada.first" if topic == "a" else "@ada.second"
-    message = Message(str(number), f"{topic}.x", {})
+    message = Message(str(number), f"{topic}.x", {}, priority=priority)
     return message_claim(message, agent.listeners[name], ReceivedEntryState(entry, 1), nth=0)
 
 
@@ -148,6 +148,17 @@ def test_handlers_take_turns() -> None:
     _, begun = run(quick, "aaaabb")
 
     assert begun == ["0", "4", "1", "5", "2", "3"]
+
+
+def test_critical_messages_start_before_those_taken_ahead() -> None:
+    """Among themselves they keep their order."""
+    dispatcher = MessageDispatcher(
+        agent.listeners.values(), handle=cast("Any", None), on_room=lambda: None, slots=2
+    )
+    for number, priority in enumerate(["normal", "critical", "normal", "critical"]):
+        dispatcher.add(NO_CONSUMER, claim("a", number, priority))
+
+    assert [one.id for _, one in dispatcher.clear()] == ["1", "3", "0", "2"]
 
 
 def test_number_of_prefetched_messages_depends_on_the_duration() -> None:

@@ -1,0 +1,138 @@
+"""Tests what Redis decides for workers: versions of a group, parked messages, suspects."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from random import Random
+from typing import Any
+
+import pytest
+
+from coordq.bus.consumer_group import ConsumerGroup
+from coordq.bus.listener_registry import get_listeners, group_version, register_listeners
+from coordq.bus.receive import CRASHED, SUSPECT, ReceivedEntry
+from coordq.engine import bus_keys
+from tests.bus.bus_shard import BusShard
+
+pytestmark = pytest.mark.live
+
+
+def register(bus: BusShard, worker: str, action: Any, *patterns: str) -> None:
+    version = group_version(ConsumerGroup("g", patterns), [])
+    bus.run(register_listeners(0, worker, version, action))
+
+
+def topics(bus: BusShard) -> set[str]:
+    return set(bus.execute("HGET", bus_keys.patterns(bus.root), "g").decode().split())
+
+
+def take(bus: BusShard, *, restarted: bool = False, **room: int) -> tuple[ReceivedEntry, ...]:
+    """Receive as a worker whose listeners have so much room."""
+    return bus.receive("g", listener_limits={"g": room}, is_first_call=restarted).entries
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_group_has_the_topics_of_its_live_members(bus: BusShard, seed: int) -> None:
+    """Workers join, leave and die in any order: none loses a topic, and none leaves one behind."""
+    random, live = Random(seed), {"first": ["a"]}
+    register(bus, "first", "join", "a")
+    for step in range(40):
+        if step < 30 and random.random() < 0.5:
+            live[f"w{step}"] = random.sample("abcdefgh", 2)
+            register(bus, f"w{step}", "join", *live[f"w{step}"])
+        elif step < 30 and len(live) > 1:
+            patterns = live.pop(worker := random.choice(list(live)))
+            if random.random() < 0.5:
+                register(bus, worker, "leave", *patterns)
+        bus.pass_time(600_000 if step == 15 else 5000)  # once, Redis is away for long
+        for worker, patterns in live.items():
+            register(bus, worker, "renew", *patterns)
+            assert topics(bus) >= set().union(*live.values())
+
+    assert topics(bus) == set().union(*live.values())
+
+
+def test_versions_that_join_at_once_all_count(bus: BusShard) -> None:
+    """Together they may have more patterns than one of them may."""
+    wanted = [[f"t{one}.n{number}" for number in range(10)] for one in range(8)]
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda patterns: register(bus, patterns[0], "join", *patterns), wanted))
+
+    assert len(topics(bus)) == 80
+    assert bus.group_view("g") is not None
+
+
+def test_a_worker_replaces_versions_that_have_left(bus: BusShard) -> None:
+    """After a stop and a start, the old topics are gone at once."""
+    register(bus, "old", "join", "a")
+    register(bus, "old", "leave", "a")
+    assert topics(bus) == {"a"}, "messages are kept while no worker runs"
+
+    register(bus, "new", "join", "b")
+
+    assert topics(bus) == {"b"}
+
+
+@pytest.mark.parametrize("junk", [b"", b"\xff", b"1 2\n[[1]]", b"\n[[1,2,3]]", b"\n7"])
+def test_damaged_versions_and_notes_harm_nothing_else(bus: BusShard, junk: bytes) -> None:
+    """Another program may have written them."""
+    bus.execute("HSET", bus_keys.group_versions(bus.root, "g"), "x", junk)
+    bus.execute("ZADD", bus_keys.group_members(bus.root, "g", "x"), "inf", "other")
+    register(bus, "w", "join", "t")
+    bus.publish("t", 1)
+    (one,) = take(bus, a=1)
+    bus.execute("HSET", bus_keys.delivery_notes(bus.root, "g"), f"nt {one.entry_id}", junk)
+
+    assert bus.run(get_listeners(0, "g")) == [[]]
+    assert len(take(bus, restarted=True, a=1)) == 1
+
+
+def test_parked_messages_keep_their_order_and_deliveries(bus: BusShard) -> None:
+    """Only their listener gets them, after critical ones and before newer ones."""
+    bus.new_group("g", "t", max_deliveries=1, visibility=600)
+    bus.publish("t", *range(12))
+    bus.settle("p", *take(bus, a=0, b=12), delay_ms=60_000, reason="a ")
+    assert not take(bus, a=0, b=12)
+    bus.publish("t", 12)
+    bus.publish("t", -1, priority="critical")
+
+    taken = [one for _ in range(14) for one in take(bus, a=1)]
+    bus.ack(*taken)
+
+    assert [one.message().body for one in taken] == list(range(-1, 13))
+    assert not [*bus.keys_of_shard("bus:parked:*"), *bus.keys_of_shard("bus:delivery-notes:*")]
+
+
+def test_a_parked_message_outlives_its_listener(bus: BusShard) -> None:
+    """The version that it was left to may never come back."""
+    bus.new_group("g", "t")
+    bus.publish("t", 1)
+    bus.settle("p", *take(bus, old=1), delay_ms=60_000, reason="new old")
+
+    bus.pass_time(61_000)
+
+    assert [(one.attempt, one.tried) for one in take(bus, old=1)] == [(1, ("old",))]
+
+
+@pytest.mark.parametrize("deliveries", [1, 2, 3, 9])
+def test_only_messages_that_crash_alone_are_blamed(bus: BusShard, deliveries: int) -> None:
+    """However many are poison, however many a worker takes, and however few deliveries remain."""
+    random = Random(deliveries)
+    poison, blamed = set(random.sample(range(30), 5)), set()
+    bus.new_group("g", "t", max_deliveries=deliveries)
+    bus.publish("t", *range(30))
+
+    while taken := take(bus, restarted=True, a=random.randint(1, 30)):
+        for one in taken:
+            assert one.attempt <= deliveries
+            if one.suspicion == SUSPECT:
+                bus.settle("s", one)
+            if one.suspicion == CRASHED:
+                blamed.add(one.message().body)
+            elif one.message().body in poison:
+                break
+            bus.ack(one)
+
+    assert blamed == poison
+    assert bus.counters("g")["handled"] == 30
