@@ -187,6 +187,10 @@ class ChannelNotFound(NotFound):
     """The channel does not exist, or has been empty for a while. `coordq bus list` shows them."""
 
 
+class MessageNotFound(NotFound):
+    """The message is too old, had no receivers, or was never published. Check its id."""
+
+
 class NoRoute(NotFound):
     """No agent matches a text. Rephrase it, or add a route.
 
@@ -346,6 +350,10 @@ class QuestionCycle(AskFailed):
 
 class HopLimitExceeded(CoordqError):
     """Too many messages in a row caused each other. End the exchange, or raise `max_hops`."""
+
+
+class DeliveryIncomplete(CoordqError):
+    """Not all groups have acknowledged a message. See `coordq bus delivery`. Facts: id, missing."""
 
 
 class FlowFailed(CoordqError):

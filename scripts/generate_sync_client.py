@@ -21,7 +21,6 @@ CLIENT = Path(__file__).parent.parent / "coordq" / "client"
 BY_HAND = {
     "__init__",
     "batcher",
-    "causal_subscription",
     "completion_waiter",
     "concurrency",
     "reply_waiter",

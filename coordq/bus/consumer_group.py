@@ -17,6 +17,13 @@ VISIBILITY_MIN_S: Final = 0.1
 VISIBILITY_MAX_S: Final = 86_400.0
 DELIVERIES_MAX: Final = 1000
 ABANDON_MAX_S: Final = 10 * 365 * 86_400.0
+_FIELDS: Final = {
+    "visibility": "visibility_s",
+    "abandon": "abandon_s",
+    "max_deliveries": "max_deliveries",
+    "ordered": "ordered",
+    "ephemeral": "ephemeral",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,23 +88,21 @@ def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
     visibility, abandon: seconds or a timedelta. max_deliveries, ordered, ephemeral: as in
     `ConsumerGroup`. None means the default.
     """
-    fields = {
-        "visibility": "visibility_s",
-        "abandon": "abandon_s",
-        "max_deliveries": "max_deliveries",
-        "ordered": "ordered",
-        "ephemeral": "ephemeral",
-    }
     values: dict[str, Any] = {}
     for option, value in options.items():
-        if option not in fields:
+        if option not in _FIELDS:
             raise InvalidOption(
-                f"A group has no {option!r}; it has: {', '.join(fields)}.", option=option
+                f"A group has no {option!r}; it has: {', '.join(_FIELDS)}.", option=option
             )
         if value is not None:
             seconds = value.total_seconds() if isinstance(value, timedelta) else value
-            values[fields[option]] = seconds
+            values[_FIELDS[option]] = seconds
     return ConsumerGroup(name, tuple(patterns), **values)
+
+
+def unnamed_settings(options: dict[str, Any]) -> tuple[str, ...]:
+    """The fields of a group for which the options of `new_group` give no value."""
+    return tuple(field for option, field in _FIELDS.items() if options.get(option) is None)
 
 
 def read_group(name: str, text: bytes) -> ConsumerGroup | None:

@@ -47,6 +47,8 @@ class ReceivedEntry(NamedTuple):
     """For workers: SUSPECT, CRASHED or ""."""
     tried: tuple[str, ...] = ()
     """For workers: the routes of the listeners that could not read it."""
+    counted: bool = True
+    """False: it was prefetched, and this delivery counts only after `start_deliveries`."""
 
     def message(self) -> Message:
         """The message. Raises ValueError if coordq did not write it."""
@@ -113,12 +115,14 @@ def ack_and_receive(
     is_first_call: bool = False,
     listener_limits: ListenerLimits | None = None,
     interrupt_wait: bool = False,
+    prefetch: bool = False,
 ) -> Call[ReceiveResult]:
     """Settle messages, and receive up to `limit` (0 to 500) new ones for some groups.
 
     consumer: the name of the consumer, which stays the same after a restart. is_first_call: whether
     this is its first call; then messages that an earlier process of that name held are redelivered
     at once.
+    prefetch: the messages may wait for a handler, see `ReceivedEntry.counted`.
     nonce: new for every call, and the same if a call is repeated.
     listener_limits: given by workers, for all groups. interrupt_wait: wake that worker's waiter.
     """
@@ -129,7 +133,7 @@ def ack_and_receive(
         consumer,
         nonce,
         min(limit, BATCH_MAX),
-        int(is_first_call),
+        f"{is_first_call:d}p" if prefetch else int(is_first_call),
         "\n".join(lines),
     ]
     for each in settlements:
@@ -177,6 +181,8 @@ def _read_result(reply: Any) -> ReceiveResult:
         for note in numbers[3:]:
             tried = tuple(filter(None, note[1:].split(",")))
             batch = [one._replace(suspicion=note[0].strip("-"), tried=tried) for one in batch]
+        if attempt < 0:
+            batch = [each._replace(attempt=-attempt, counted=False) for each in batch]
         given += map(_with_details, batch, *details) if details else batch
         at = end
     return ReceiveResult(
@@ -205,3 +211,11 @@ def extend_visibility(shard: int, consumer: str, held: Sequence[ReceivedEntry]) 
     for each in settle_all("a", held):
         args += (each.group, each.place, len(each.entries), *(entry for entry, _ in each.entries))
     return Call("bus/extend_visibility", shard, tuple(args), int)
+
+
+def start_deliveries(shard: int, consumer: str, held: Sequence[ReceivedEntry]) -> Call[list[int]]:
+    """Count up to 500 prefetched messages as delivered. Returns 1 for each that is still held."""
+    args: list[Argument] = [consumer]
+    for each in held:
+        args += (each.group, each.place, each.entry_id, each.attempt)
+    return Call("bus/start_deliveries", shard, tuple(args), list)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from itertools import chain, groupby
 from typing import Final
 
@@ -23,8 +23,9 @@ from coordq.bus.message import OutgoingMessage
 from coordq.bus.receive import extend_visibility
 from coordq.causal_clock import CausalContext
 from coordq.client import arguments
+from coordq.client.group_member import GroupMember
 from coordq.client.operations import bus, publish
-from coordq.client.operations.operation import Operation, chunks
+from coordq.client.operations.operation import BLOCK_S, Operation, chunks
 from coordq.client.operations.publish import OverflowPolicy, PublishResult
 from coordq.client.prefetch_buffer import (
     EntryAck,
@@ -38,6 +39,7 @@ from coordq.engine.call import Call
 from coordq.errors import (
     ChannelFull,
     Conflict,
+    CoordqError,
     GroupNotFound,
     InvalidInput,
     InvalidOption,
@@ -183,8 +185,8 @@ def _timeout_s(causal_timeout: object) -> float:
     return seconds
 
 
-def claim_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[ConsumerGroup]:
-    """Makes `consumer` the only one of a group. Returns the group as Redis knows it.
+def claim_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[None]:
+    """Makes `consumer` the only one of a group.
 
     Raises Conflict, InvalidOption, GroupNotFound.
     """
@@ -194,12 +196,7 @@ def claim_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[C
         except GroupNotFound:
             if group.name[:1] != "@":  # a mailbox is created by its first consumer
                 raise
-    if group.ordered:
-        raise InvalidOption(
-            f"Group {group.name!r} is ordered: subscribe without order='causal', or with another "
-            "group.",
-            option="order",
-        )
+    _check_not_ordered(group)
     for shard in range(shards):
         reply: ExclusiveConsumerReply = yield acquire_exclusive_consumer(
             shard, group.name, consumer
@@ -208,7 +205,15 @@ def claim_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[C
             for earlier in range(shard):
                 yield acquire_exclusive_consumer(earlier, group.name, consumer, lease_s=0)
             raise _conflict(group, reply)
-    return group
+
+
+def _check_not_ordered(group: ConsumerGroup) -> None:
+    if group.ordered:
+        raise InvalidOption(
+            f"Group {group.name!r} is ordered: subscribe without order='causal', or with another "
+            "group.",
+            option="order",
+        )
 
 
 def release_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[None]:
@@ -235,28 +240,51 @@ def _receives(group: ConsumerGroup, channel: str) -> bool:
 class CausalPrefetchBuffer(PrefetchBuffer):
     """A prefetch buffer in which messages wait for their predecessors: those they depend on.
 
-    group: as `claim_group` returns it, with its patterns.
+    Its consumer is the only one of the group.
     """
 
-    def __init__(
-        self,
-        group: ConsumerGroup,
-        consumer: str,
-        prefetch: int,
-        *,
-        options: CausalOptions,
-        shards: int,
-    ) -> None:
-        super().__init__(group, consumer, prefetch)
-        self._shards = shards
+    def __init__(self, member: GroupMember, prefetch: int, options: CausalOptions) -> None:
+        super().__init__(member, prefetch)
+        self._shards = member.shards
         self._context = options.context
-        receives: Callable[[str], bool] = partial(_receives, group)
         self._waiting = CausalBuffer[PrefetchedMessage](
-            receives, max_size=options.buffer_size, timeout_s=options.timeout_s
+            lambda channel: _receives(member.group, channel),
+            max_size=options.buffer_size,
+            timeout_s=options.timeout_s,
         )
         self._returned: deque[PrefetchedMessage] = deque()
-        self._searched: set[str] = set()
         self._renewed_s = monotonic()
+
+    def open(self) -> Operation[None]:
+        """Claims the group and joins it. Raises Conflict if another consumer has it."""
+        yield from claim_group(self._shards, self.group, self.consumer)
+        try:
+            yield from super().open()
+            _check_not_ordered(self.group)
+        except CoordqError:
+            with suppress(CoordqError):
+                yield from release_group(self._shards, self.group, self.consumer)
+            raise
+
+    def close(self) -> Operation[None]:
+        """Gives back all messages, and lets others consume the group."""
+        yield from super().close()
+        yield from self._report_gaps()
+        yield from release_group(self._shards, self.group, self.consumer)
+
+    def fetch(self, limit: int, settled: Settled) -> Operation[float]:
+        """Fetches messages and asks for missing ones. Returns for how many seconds to wait."""
+        wait_s = yield from super().fetch(limit, settled)
+        wait_s = min(wait_s, (yield from self._find_all_missing()))
+        overdue_s = self.next_overdue_s()
+        return wait_s if overdue_s is None else min(wait_s, overdue_s)
+
+    def take(self, limit: int) -> Operation[list[PrefetchedMessage]]:
+        """Takes up to `limit` messages that wait for no other. Raises Conflict."""
+        self.update()
+        yield from self._maintain_messages()
+        yield from self._report_gaps()
+        return (yield from super().take(limit))
 
     # -- messages ------------------------------------------------------------------------------
 
@@ -314,17 +342,27 @@ class CausalPrefetchBuffer(PrefetchBuffer):
             channels = found.setdefault(shard_of_channel(channel, self._shards), [])
             if len(channels) < CHANNELS_MAX:
                 channels.append(channel)
-        self._searched &= set(chain.from_iterable(found.values()))
         return found
 
-    def new_missing_channels(self) -> dict[int, list[str]]:
-        """Returns the missing channels that no earlier call of this method has returned."""
-        found = {
-            shard: [channel for channel in channels if channel not in self._searched]
-            for shard, channels in self.missing_channels().items()
-        }
-        self._searched.update(chain.from_iterable(found.values()))
-        return {shard: channels for shard, channels in found.items() if channels}
+    def _find_all_missing(self) -> Operation[float]:
+        """Asks for missing predecessors. Returns in how many seconds to fetch again."""
+        wait_s, asked = BLOCK_S, set[str]()
+        while True:
+            missing = {
+                shard: [channel for channel in channels if channel not in asked]
+                for shard, channels in self.missing_channels().items()
+            }
+            if not any(missing.values()):
+                return wait_s
+            for shard, channels in missing.items():
+                asked.update(channels)
+                again_s = self.learn((yield self.find_missing(shard, channels)))
+                wait_s = wait_s if again_s is None else min(wait_s, again_s)
+
+    def _report_gaps(self) -> Operation[None]:
+        for event in self.gap_events():
+            with suppress(CoordqError):  # the delivery says it, too; the event is for people
+                yield event
 
     def find_missing(
         self, shard: int, channels: Sequence[str] = ()
@@ -363,6 +401,15 @@ class CausalPrefetchBuffer(PrefetchBuffer):
 
     # -- visibility ----------------------------------------------------------------------------
 
+    def maintain_every_s(self) -> float:
+        """Returns how often `maintain` is needed."""
+        return min(super().maintain_every_s(), self.group.visibility_s / 6)
+
+    def _maintain_messages(self) -> Operation[None]:
+        """Keeps all messages: there is no other consumer to give them to."""
+        if self.renew_in_s() <= 0:
+            yield from self.renew()
+
     def renew_in_s(self) -> float:
         """Returns in how many seconds `renew` is due."""
         every_s = min(self.group.visibility_s, 30.0) / 3
@@ -370,17 +417,11 @@ class CausalPrefetchBuffer(PrefetchBuffer):
 
     def renew(self) -> Operation[None]:
         """Extends the visibility of all messages, and renews the claim. Raises Conflict."""
-        self._renewed_s = monotonic()
         entries: dict[int, dict[int, EntryAck]] = {shard: {} for shard in range(self._shards)}
         for prefetched in (*self._waiting, *self.messages):
             entries[prefetched.entry.shard][id(prefetched.entry)] = prefetched.entry
         for shard, found in entries.items():
             self.learn((yield self.find_missing(shard)))
             for some in chunks(list(found.values())):
-                since = monotonic()
-                held = yield extend_visibility(
-                    shard, self.consumer, [entry.given for entry in some]
-                )
-                if held == len(some):  # else each is checked when it is delivered
-                    for entry in some:
-                        entry.since = since
+                yield extend_visibility(shard, self.consumer, [entry.given for entry in some])
+        self._renewed_s = monotonic()

@@ -7,6 +7,7 @@ import socket
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any, Final
 from uuid import uuid4
 
@@ -20,17 +21,23 @@ from coordq.bus.receive import (
     Settlement,
     ack_and_receive,
     settle_all,
+    start_deliveries,
 )
 from coordq.causal_clock import MissingMessage
+from coordq.client.group_member import HEARTBEAT_S, GroupMember
+from coordq.client.operations.operation import BLOCK_S, Operation, chunks
 from coordq.clock import monotonic
-from coordq.engine.call import Call
-from coordq.errors import GroupNotFound, InvalidOption
+from coordq.errors import InvalidOption
 from coordq.number_validation import whole
 from coordq.stored_data import READ_ERRORS
 from coordq.work.events import read_entry
 
 PREFETCH: Final = 16
 PREFETCH_MAX: Final = 500
+PREFETCH_S: Final = 0.1
+"""For so long a message may wait in the buffer: Redis adds this to its visibility timeout."""
+GAP: Final = "ebus.gap"
+"""The place of the message that says that events were missed. Redis does not hold it."""
 REDELIVERY_S: Final = 1.0
 REDELIVERY_MAX_S: Final = 60.0
 EVENTS_EVERY_S: Final = 0.25
@@ -48,6 +55,10 @@ class EntryAck:
     since: float = 0.0
     """When its visibility timeout began, by `clock.monotonic`."""
     settled: bool = False
+    started: bool = False
+    """Whether a handler has got one of its messages."""
+    lost: bool = False
+    """Whether it went back to the group while it was in the buffer."""
 
     def ack_one(self) -> bool:
         """Counts an acknowledged message. Returns whether the entry is to be acknowledged now."""
@@ -109,14 +120,6 @@ def consumer_group(patterns: Sequence[str], name: str | None, **options: object)
     return new_group(name, *topics, **options)
 
 
-def group_ended(group: ConsumerGroup) -> GroupNotFound:
-    """Makes the error for a group that was deleted while this consumer was subscribed."""
-    return GroupNotFound(
-        f"Group {group.name!r} was deleted, or was idle for too long: subscribe again.",
-        group=group.name,
-    )
-
-
 def new_consumer_name() -> str:
     """Makes a unique name for a consumer."""
     host = socket.gethostname().partition(".")[0] or "host"
@@ -131,36 +134,125 @@ def redelivery_delay_ms(delay: float | None, attempt: int) -> int:
 
 
 class PrefetchBuffer:
-    """The fetched messages of one consumer, and the calls that fetch more."""
+    """The fetched messages of one consumer, and the operations of its subscription.
 
-    def __init__(self, group: ConsumerGroup, consumer: str, prefetch: int) -> None:
-        self.group = group
-        self.consumer = consumer
+    Only `settle` may run at the same time as another operation.
+    """
+
+    def __init__(self, member: GroupMember, prefetch: int) -> None:
+        self.member = member
+        self.consumer = member.consumer
         self.prefetch = min(whole("prefetch", prefetch, 1), PREFETCH_MAX)
         self.messages: deque[PrefetchedMessage] = deque()
-        self._joined: set[int] = set()
+        self.next_shard = 0
+        """The shard that the next fetch asks first."""
+        self._fetched = 0
+        self._fetched_s = self._heartbeat_s = monotonic()
 
-    def fetch(
-        self, shard: int, want: int | None = None, settled: Sequence[Settlement] = ()
-    ) -> Call[ReceiveResult]:
-        """Makes the call that fetches up to `want` messages. Default: as set by `prefetch`."""
-        amount = self.prefetch if want is None else want
-        join = shard not in self._joined
-        self._joined.add(shard)
-        return ack_and_receive(
-            shard,
-            self.consumer,
-            [self.group.name],
-            limit=max(0, min(amount, PREFETCH_MAX)),
-            nonce=uuid4().hex,
-            settlements=settled,
-            is_first_call=join,
-        )
+    @property
+    def group(self) -> ConsumerGroup:
+        """The consumer group."""
+        return self.member.group
 
-    def leave(self, shard: int) -> Call[ReceiveResult]:
-        """Makes the call that gives back all that this consumer holds, also after a lost reply."""
-        self._joined.discard(shard)
-        return self.fetch(shard, 0)
+    def open(self) -> Operation[None]:
+        """Joins the group."""
+        yield from self.member.join()
+
+    def close(self) -> Operation[None]:
+        """Gives back all messages, and leaves the group."""
+        yield from self.settle(self.drain())
+        yield from self.member.leave()
+
+    def settle(self, settled: Settled) -> Operation[None]:
+        """Tells Redis what became of entries."""
+        for shard, each in settled.items():
+            if each:
+                nonce = uuid4().hex
+                yield ack_and_receive(
+                    shard, self.consumer, (), limit=0, nonce=nonce, settlements=each
+                )
+
+    def fetch(self, limit: int, settled: Settled) -> Operation[float]:
+        """Asks the shards in turn until it has `limit` messages, and settles `settled` on the way.
+
+        Returns for how many seconds to wait if nothing came.
+        """
+        wait_s = EVENTS_EVERY_S if self.group.wants_events else BLOCK_S
+        want, first, shards = max(limit, self._batch_size()), self.next_shard, self.member.shards
+        self._fetched = 0
+        for shard in (*range(first, shards), *range(first)):
+            if len(self.messages) >= limit:
+                break
+            self.next_shard = (shard + 1) % shards
+            amount = want - len(self.messages)
+            taken = yield from self.member.receive(shard, amount, settled.pop(shard, ()))
+            self._fetched += len(taken.entries)
+            yield from self.settle({shard: self.add(shard, taken)})
+            if taken.entries or taken.more:
+                wait_s = 0
+            elif taken.next_due_ms is not None:
+                wait_s = min(wait_s, max(1, taken.next_due_ms) / 1000)
+        yield from self.settle(settled)
+        self._fetched_s = monotonic()
+        return wait_s
+
+    def _batch_size(self) -> int:
+        """Returns how many messages the consumer takes in half of PREFETCH_S, by its last batch."""
+        growth = PREFETCH_S / 2 / max(monotonic() - self._fetched_s, PREFETCH_S / 4)
+        return min(self.prefetch, int(self._fetched * growth))
+
+    def take(self, limit: int) -> Operation[list[PrefetchedMessage]]:
+        """Takes up to `limit` messages for a handler. After an error all are still here.
+
+        Each counts as delivered, and has its whole visibility timeout left.
+        """
+        found, stale_since = list(islice(self.messages, limit)), self.stale_since()
+        unsure = [
+            each.entry
+            for each in found
+            if each.entry.since < stale_since or not each.entry.given.counted
+        ]
+        if unsure:
+            yield from self._start(unsure)
+        for _ in range(min(len(found), len(self.messages))):  # a signal handler may have closed it
+            prefetched = self.messages.popleft()
+            if prefetched.entry.lost:
+                self.returned(prefetched)
+            else:
+                prefetched.entry.started = True
+                self.delivered(prefetched)
+        return [each for each in found if each.entry.started and not each.entry.lost]
+
+    def _start(self, entries: Sequence[EntryAck]) -> Operation[None]:
+        """Begins deliveries in Redis. Marks the entries that it does not hold any more."""
+        for shard in {entry.shard for entry in entries}:
+            held = [each for each in entries if each.shard == shard and each.given.place != GAP]
+            for some in chunks(held):
+                started = yield start_deliveries(shard, self.consumer, [one.given for one in some])
+                for entry, is_started in zip(some, started, strict=True):
+                    entry.lost = not is_started and not entry.settled
+
+    def maintain_every_s(self) -> float:
+        """Returns how often `maintain` is needed while the buffer is empty."""
+        return HEARTBEAT_S
+
+    def maintain(self) -> Operation[None]:
+        """Does what is due also while the handler is busy."""
+        yield from self._maintain_messages()
+        if monotonic() - self._heartbeat_s >= HEARTBEAT_S:
+            self._heartbeat_s = monotonic()
+            yield from self.member.heartbeat()
+
+    def _maintain_messages(self) -> Operation[None]:
+        """Gives messages that have waited for too long back to the group, uncounted."""
+        if self.messages and self._fetched_s < monotonic() - PREFETCH_S:
+            unused = {
+                id(each.entry): each.entry
+                for each in self.messages
+                if not each.entry.started and each.entry.given.place != GAP
+            }
+            yield from self.settle(settlements("r", list(unused.values())))
+            self.messages = deque(each for each in self.messages if id(each.entry) not in unused)
 
     def add(self, shard: int, fetched: ReceiveResult) -> list[Settlement]:
         """Keeps fetched messages. Returns how to settle entries that cannot be read."""
@@ -194,8 +286,8 @@ class PrefetchBuffer:
         """Notes that a message was given back to the group, and will come again."""
 
     def stale_since(self) -> float:
-        """Returns the time before which fetched messages may soon be given to another consumer."""
-        return monotonic() - self.group.visibility_s / 3
+        """Returns the time before which fetched messages have less than a visibility timeout."""
+        return monotonic() - PREFETCH_S
 
     def drain(self) -> Settled:
         """Empties the buffer. Returns how to give the messages back."""

@@ -128,6 +128,16 @@ def dead(root: str) -> str:
     return f"{root}bus:dead"
 
 
+def delivery_log(root: str) -> str:
+    """Who got the newest messages and who gave them up: STRING, expires."""
+    return f"{root}bus:delivery-log"
+
+
+def older_delivery_log(root: str) -> str:
+    """Earlier pages of the delivery log: STREAM, capped, expires, see lua/lib/delivery_log.lua."""
+    return f"{root}bus:delivery-log:older"
+
+
 def call_nonce(root: str, nonce: str) -> str:
     """The reply of a call, for repeated calls: STRING, expires."""
     return f"{root}bus:call-nonce:{nonce}"

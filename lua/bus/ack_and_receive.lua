@@ -6,7 +6,8 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  consumer  its name, the same after a restart
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
 ARGV[3]  want      how many messages at most, 0 to 500
-ARGV[4]  join      1 for the first call of a process: what its predecessor held is delivered again at once
+ARGV[4]  join      1 for the first call of a process: what its predecessor held is delivered again at once; else
+                   0. Followed by p when the consumer prefetches, see below
 ARGV[5]  groups    "group group ...": whose messages it wants, in order of preference. A worker adds lines: 1 to
                    interrupt its own wait for markers, else 0; then for each group "<want> <route> <want> ...": how
                    many messages at most, and how many parked ones for each listener (see lib/listener_delivery)
@@ -32,6 +33,9 @@ Returns  {batches, next_due_ms, more, missing}
 An acknowledgement counts once for each group and entry, even when it comes late and another consumer has got the entry
 by now. The other verdicts count only from the consumer that holds the entry, for that delivery. Critical messages come
 first, then redeliveries, then normal messages, then low ones; streams of one lane take turns.
+
+A consumer that prefetches holds messages 100 ms longer. Only a first delivery that is not the last counts at once for
+it. Others have a negative `attempt`, and count when bus/start_deliveries says that a handler has them.
 ]]
 -- first, as Redis allows it at maxmemory: acknowledgements free memory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
@@ -46,6 +50,11 @@ local consumer, left = ARGV[1], tonumber(ARGV[3])
 local batches, receipts = {}, { ARGV[2] }
 local group_names, interrupt, limits = string.match(ARGV[5], '^([^\n]*)\n?(%d?)(.*)$')
 local is_worker = interrupt ~= ''
+local PREFETCH_MS, joins, prefetches = 100, string.sub(ARGV[4], 1, 1) == '1', string.sub(ARGV[4], 2) == 'p'
+
+local function counts_later(group, attempt)
+  return prefetches and (attempt > 1 or (get_group_settings(group) or {}).deliveries == 1)
+end
 
 local function have_only_body(entries)
   for _, entry in ipairs(entries) do
@@ -71,6 +80,7 @@ end
 local function add_batch(group, stream, attempt, entries, note)
   local at, plain = #batches + 1, have_only_body(entries)
   local width = plain and 3 or 4
+  if counts_later(group, attempt) then attempt = -attempt end
   batches[at] = group .. ' ' .. stream .. ' ' .. attempt .. ' ' .. #entries .. ' ' .. width
   if note and is_worker then batches[at] = batches[at] .. ' ' .. note.state .. note.tried end
   for _, entry in ipairs(entries) do
@@ -89,20 +99,20 @@ end
 local function repeat_reply()
   local text = redis.call('GET', KEYS[1] .. 'bus:last-receive:' .. consumer)
   if not text or string.match(text, '^[^\n]+') ~= ARGV[2] then return false end
-  for group, stream, first, last in string.gmatch(text, '\n([^ ]+) ([^ ]+) ([^ ]+) ([^\n]+)') do
+  for group, stream, first, last, uncounted in string.gmatch(text, '\n([^ ]+) ([^ ]+) ([^ ]+) ([^ ]+) ([^\n]+)') do
     for _, pending_entry in ipairs(redis.call('XPENDING', stream_key(stream), group, first, last, WANT_MAX,
       consumer)) do
       local entry = redis.call('XRANGE', stream_key(stream), pending_entry[1], pending_entry[1])[1]
       local note = read_note(group, stream .. ' ' .. pending_entry[1])
-      if entry then add_batch(group, stream, pending_entry[4], { entry }, note) end
+      if entry then add_batch(group, stream, pending_entry[4] + tonumber(uncounted), { entry }, note) end
     end
   end
   return true
 end
 
 -- Marks delivered entries as held, and remembers them for a repeated call: by the first and the last one, because
--- nothing else that the consumer holds is between these.
-local function hold_entries(group, settings, stream, entries)
+-- nothing else that the consumer holds is between these. deliveries: how many they had before; nil: none.
+local function hold_entries(group, settings, stream, entries, deliveries)
   local MANY, LONG = 24, string.rep('-', 65)
   local args, prefix, moment = {}, stream .. ' ', string.format('%.0f', now + settings.visibility)
   for i, entry in ipairs(entries) do args[2 * i - 1], args[2 * i] = moment, prefix .. entry[1] end
@@ -113,7 +123,12 @@ local function hold_entries(group, settings, stream, entries)
     redis.call('ZADD', held, moment, LONG, unpack(args))
     redis.call('ZREM', held, LONG)
   end
+  local uncounted = counts_later(group, (deliveries or 0) + 1)
+  for _, entry in ipairs(uncounted and entries or {}) do
+    redis.call('XCLAIM', stream_key(stream), group, consumer, 0, entry[1], 'RETRYCOUNT', deliveries or 0, 'JUSTID')
+  end
   receipts[#receipts + 1] = group .. ' ' .. prefix .. entries[1][1] .. ' ' .. entries[#entries][1]
+    .. (uncounted and ' 1' or ' 0')
   left = left - #entries
 end
 
@@ -254,7 +269,7 @@ local function redeliver(group, settings, member)
     return release_messages(group, stream, { id }, '0')
   end
   if is_expired(entry[2]) then return dead_letter_held(group, stream, id, pending_entry[4], 'expired', entry[2]) end
-  hold_entries(group, settings, stream, { entry })
+  hold_entries(group, settings, stream, { entry }, pending_entry[4])
   add_batch(group, stream, pending_entry[4] + 1, { entry }, note)
   change_counter(group, 'again', 1)
 end
@@ -317,6 +332,12 @@ local function acknowledge(group, stream, ids, sizes, total)
   change_counter(group, 'handled', #ids)
 end
 
+-- Returns a time in the past that sorts as the entries of a stream do, so that returned ones keep their order.
+local function due_in_order(id)
+  local ms, number = string.match(id, '^(%d+)-(%d+)$')
+  return string.format('%.4f', math.min(tonumber(ms), now) - 1 + math.min(tonumber(number), 2047) / 2048)
+end
+
 -- Settles an entry that this consumer holds. A consumer that was delivered the same entry again while it still handles
 -- it has both: the verdict on the earlier delivery must not affect the later one.
 local function return_message(verdict, group, stream, how, id, attempt)
@@ -324,12 +345,13 @@ local function return_message(verdict, group, stream, how, id, attempt)
   local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
   local pending_entry = not pending.err and pending[1]
   local settings = get_group_settings(group)
-  if not pending_entry or pending_entry[2] ~= consumer or pending_entry[4] ~= attempt or not settings then return end
+  if not pending_entry or pending_entry[2] ~= consumer or not settings then return end
+  if pending_entry[4] ~= attempt and not (verdict == 'r' and pending_entry[4] == attempt - 1) then return end
   local key, member, moment = stream_key(stream), stream .. ' ' .. id, string.format('%.0f', now + delay)
   if verdict == 's' then return begin_suspect(group, member) end
   if verdict == 'r' or verdict == 'p' then
-    redis.call('XCLAIM', key, group, NOBODY, 0, id, 'RETRYCOUNT', pending_entry[4] - 1, 'JUSTID')
-    redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, moment, member)
+    redis.call('XCLAIM', key, group, NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')
+    redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, delay == '0' and due_in_order(id) or moment, member)
     if verdict == 'p' then return park(group, member, reason) end
     return add_markers(group, 1)
   end
@@ -448,6 +470,7 @@ local groups, missing, next_limits = {}, {}, string.gmatch(limits, '\n(%d+)([^\n
 for name in string.gmatch(group_names, '[^ ]+') do
   local settings, want, route_limits = get_group_settings(name), next_limits()
   if settings then
+    if prefetches then settings.visibility = settings.visibility + PREFETCH_MS end
     groups[#groups + 1] = { name = name, settings = settings, stale = true, left = tonumber(want or WANT_MAX),
       has_room = want ~= '0', route_limits = route_limits or '' }
   else
@@ -458,9 +481,13 @@ local repeated = repeat_reply()
 if not repeated then
   settle_all()
   local new = redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%.0f', now), consumer)
-  if new == 1 or ARGV[4] == '1' then
+  if new == 1 or joins then
     redis.call('DEL', KEYS[1] .. 'bus:consumer-extended:' .. consumer)
     for _, group in ipairs(groups) do release_previous(group.name) end
+  end
+  if prefetches and left == 0 and groups[1] then -- a heartbeat, or the consumer leaves and wakes those who wait
+    redis.call('HSETNX', KEYS[1] .. 'bus:consumers:' .. groups[1].name, consumer, string.format('%.0f', now))
+    if joins then add_markers(groups[1].name, WANT_MAX) end
   end
   receive_all(groups)
   if interrupt == '1' then add_expiring_marker('|' .. consumer) end

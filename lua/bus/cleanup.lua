@@ -30,13 +30,14 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/group
 --- @include lib/match_groups
 --- @include lib/remove_group
+--- @include lib/detach_group
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 local CONSUMER_MS, EPHEMERAL_MS, FORGET_MS = 60000, 60000, 600000
 local limit = tonumber(ARGV[3])
-local budget = limit
+local work = { left = limit }
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
-local dropped, dropped_entries, removed_consumers, deleted_channels = {}, 0, 0, 0
+local dropped, removed_consumers, deleted_channels = {}, 0, 0
 local alive = {}
 
 local function is_alive(consumer)
@@ -79,48 +80,6 @@ local function clean_up_groups(cursor)
   local page = redis.call('HSCAN', KEYS[1] .. 'bus:groups', cursor, 'COUNT', limit)
   for i = 1, #page[2], 2 do check_group(page[2][i], parse_group_settings(page[2][i + 1])) end
   return page[1] == '0' and 'c0' or 'g' .. page[1]
-end
-
--- Drops what a removed group holds of a stream, and then what it has not read. Returns whether that was all.
-local function drop_from_stream(group, stream)
-  local key, held = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:in-flight:' .. group
-  while budget > 0 do
-    local ids, sizes = {}, {}
-    for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', math.min(100, budget))) do
-      local entry = redis.call('XRANGE', key, pending_entry[1], pending_entry[1])[1]
-      ids[#ids + 1], sizes[#sizes + 1] = pending_entry[1], entry and size_of(entry[2]) or 0
-      redis.call('ZREM', held, stream .. ' ' .. pending_entry[1])
-    end
-    if #ids > 0 then
-      redis.call('XACK', key, group, unpack(ids))
-    else
-      local read = redis.call('XREADGROUP', 'GROUP', group, '-', 'COUNT', math.min(100, budget), 'NOACK', 'STREAMS',
-        key, '>')
-      for _, entry in ipairs(read and read[1] and read[1][2] or {}) do
-        ids[#ids + 1], sizes[#sizes + 1] = entry[1], size_of(entry[2])
-      end
-    end
-    if #ids == 0 then return true end
-    remove_acknowledged(group, stream, ids, table.concat(sizes, ' '))
-    dropped_entries, budget = dropped_entries + #ids, budget - #ids
-    if redis.call('HEXISTS', KEYS[1] .. 'bus:removed-groups', group) == 1 then
-      change_counter(group, 'dropped', #ids)
-    end
-  end
-  return false
-end
-
--- Detaches a removed group from a channel when nothing is left to drop there.
-local function detach_group(channel, group)
-  for lane in string.gmatch(channel.lanes, '.') do
-    if not drop_from_stream(group, lane .. channel.name) then return false end
-  end
-  for lane in string.gmatch(channel.lanes, '.') do
-    redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group)
-    redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. channel.name)
-  end
-  redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group)
-  return true
 end
 
 local function redeliver_now(group, stream, consumer)
@@ -168,7 +127,7 @@ local function clean_up_channel(name, used_ms)
   local groups = update_channel_groups(channel, version)
   for group, status in pairs(groups) do
     if status == '-' then
-      if not detach_group(channel, group) then return false end
+      if not detach_group(channel, group, work) then return false end
     else
       staying = staying + 1
       for lane in string.gmatch(channel.lanes, '.') do
@@ -227,4 +186,4 @@ if cursor == 'e' then
   finish_removals(redis.call('HGETALL', KEYS[1] .. 'bus:removed-groups'))
   cursor = ''
 end
-return { cursor, dropped, dropped_entries, removed_consumers, deleted_channels }
+return { cursor, dropped, limit - work.left, removed_consumers, deleted_channels }

@@ -19,12 +19,14 @@ to 110 %; a single message always fits into an empty channel. After the first th
 batch is taken, nor of a later batch for that channel and lane. wait: a token in bus:space:<lane><channel> says when
 there is room. shed: low messages that nobody holds become dead letters to make room for normal and critical ones.
 loop: as wait, with 10,000 entries and 32 MiB more, for listeners whose own messages take up the room.
+Groups that are gone keep no channel full: see lib/gone_groups.
 ]]
 --- @include lib/clock
 --- @include lib/topic
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/match_groups
+--- @include lib/delivery_log
 local REMEMBERED_MS = string.sub(ARGV[1], 1, 1) == '!' and 300000 or 60000
 local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1])
 if previous then return previous end
@@ -38,14 +40,22 @@ local function get_eviction()
   return evict_low
 end
 
+local drop_gone = nil
+local function get_drop_gone()
+--- @include lib/gone_groups
+  return drop_gone_groups
+end
+
 -- Loads the groups of a channel, how many of them stay, and how many entries it has; once in a call.
 local function load_groups(channel)
   if channel.group_states then return end
   channel.group_states, channel.active_groups, channel.group_count = update_channel_groups(channel, version), 0, 0
-  for _, status in pairs(channel.group_states) do
+  local names = {}
+  for group, status in pairs(channel.group_states) do
     channel.group_count = channel.group_count + 1
-    if status == '+' then channel.active_groups = channel.active_groups + 1 end
+    if status == '+' then names[#names + 1] = group end
   end
+  channel.active_groups, channel.group_names = #names, table.concat(names, ',')
   channel.entries = count_entries(channel)
   if channel.entries == 0 then channel.b = 0 end
 end
@@ -96,12 +106,20 @@ local function publish_batch(name, lane, at, amount)
     if mode == 'wait' or mode == 'loop' then redis.call('HSET', KEYS[1] .. 'bus:ch:' .. name, 'w' .. lane, moment) end
   end
   if #added > 0 then
+    local headers = {}
+    for i = 1, #added do headers[i] = ARGV[at + 3 * i - 2] end
+    log_deliveries('published', stream, channel.group_names, added, headers)
     set_pending_acks(channel, lane, added, channel.group_count)
     channel.published, channel.filled = channel.published + #added, true
     for group in pairs(channel.group_states) do mark_unread(group, stream, #added) end
     used_channels[#used_channels + 1], used_channels[#used_channels + 2] = moment, name
   end
-  return channel.active_groups, #added
+  if #added == amount then return channel.active_groups, amount end
+  drop_gone = drop_gone or get_drop_gone()
+  if not drop_gone(channel) then return channel.active_groups, #added end
+  channel.group_states, full[stream] = nil, nil
+  local receivers, taken = publish_batch(name, lane, at + 3 * #added, amount - #added)
+  return receivers, #added + taken
 end
 
 local reply, at = {}, 3

@@ -16,6 +16,7 @@ here.
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/match_groups
+--- @include lib/delivery_log
 local REMEMBERED_MS = 60000
 local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1])
 if previous then return tonumber(previous) end
@@ -26,15 +27,16 @@ local function requeue(id)
   if not entry then return end
   local letter = {}
   for i = 1, #entry[2], 2 do letter[entry[2][i]] = entry[2][i + 1] end
-  local name, groups = letter.g ~= '' and '!' .. letter.g or letter.c, 0
+  local name, groups = letter.g ~= '' and '!' .. letter.g or letter.c, {}
   local channel = load_channel(name)
   local group_states = update_channel_groups(channel, version)
-  for _ in pairs(group_states) do groups = groups + 1 end
-  if groups == 0 then return end
+  for group in pairs(group_states) do groups[#groups + 1] = group end
+  if #groups == 0 then return end
   create_lane(channel, letter.l, group_states)
   local stream = letter.l .. name
   local added = redis.call('XADD', KEYS[1] .. 'bus:s:' .. stream, '*', 'h', letter.h, 'b', letter.b, 'c', letter.c)
-  set_pending_acks(channel, letter.l, { added }, groups)
+  set_pending_acks(channel, letter.l, { added }, #groups)
+  log_deliveries('requeued', stream, table.concat(groups, ','), { added }, { letter.h })
   for group in pairs(group_states) do mark_unread(group, stream, 1) end
   channel.published, channel.filled = channel.published + 1, true
   channel.b = channel.b + #letter.h + #letter.b + ENTRY_BYTES

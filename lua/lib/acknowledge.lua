@@ -5,6 +5,7 @@ Groups can also read the stream events, as streams whose names begin with e. Its
 because others read them too.
 ]]
 --- @include lib/dead_letter_message
+--- @include lib/delivery_log
 local function stream_key(stream)
   if string.sub(stream, 1, 1) == 'e' then return KEYS[1] .. 'events' end
   return KEYS[1] .. 'bus:s:' .. stream
@@ -28,6 +29,7 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
   local entry = fields or (redis.call('XRANGE', stream_key(stream), id, id)[1] or {})[2]
   if entry and string.sub(stream, 1, 1) ~= 'e' then
     add_dead_letter(group, string.sub(stream, 2), string.sub(stream, 1, 1), reason, attempts, entry)
+    log_deliveries('dead', stream, group, { id }, { entry[2] }, reason)
   end
   redis.pcall('XACK', stream_key(stream), group, id)
   release_messages(group, stream, { id }, entry and tostring(size_of(entry)) or '0')

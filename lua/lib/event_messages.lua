@@ -43,10 +43,12 @@ end
 
 local function read_events(group, settings)
   report_gap(group)
-  local key, PAGE, PAGES_MAX, pages = KEYS[1] .. 'events', 100, 10, 0
-  while left > 0 and pages < PAGES_MAX do
-    pages = pages + 1
-    local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', math.min(left, PAGE), 'STREAMS', key, '>')
+  local key, PAGE, READ_COST, budget = KEYS[1] .. 'events', 100, 4, 1000
+  while left > 0 do
+    if budget <= 0 then return add_markers(group, 1) end -- the consumer goes on at once
+    local amount = math.min(left, PAGE)
+    budget = budget - amount - READ_COST
+    local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', amount, 'STREAMS', key, '>')
     if read and read.err then -- somebody deleted the stream: begin again with the next event
       redis.pcall('XGROUP', 'CREATE', key, group, '$', 'MKSTREAM')
       return
@@ -64,6 +66,6 @@ local function read_events(group, settings)
     end
     if #others > 0 then redis.call('XACK', key, group, unpack(others)) end
     if #entries > 0 then redis.call('HSET', KEYS[1] .. 'bus:g:' .. group, 'e', entries[#entries][1]) end
-    if #entries < PAGE then return end
+    if #entries < amount then return end
   end
 end

@@ -1,8 +1,9 @@
 --[[
 lib/evict_messages: makes dead letters of low messages that nobody holds, to make room for others.
 
-Defines evict_low; needs lib/channel, lib/group and lib/dead_letter_message.
+Defines evict_low; needs lib/channel, lib/group, lib/delivery_log and lib/dead_letter_message.
 ]]
+--- @include lib/unread_groups
 local function is_held(channel, id)
   for group in pairs(channel.group_states) do
     if redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, 'l' .. channel.name .. ' ' .. id) then return true end
@@ -19,6 +20,8 @@ local function evict_low(channel, lane, size, has_room)
     for _, entry in ipairs(page) do
       if not is_held(channel, entry[1]) then
         add_dead_letter('', channel.name, 'l', 'shed', 0, entry[2])
+        local groups = table.concat(unread_groups(key, entry[1]), ',')
+        log_deliveries('dead', 'l' .. channel.name, groups, { entry[1] }, { entry[2][2] }, 'shed')
         redis.call('XDEL', key, entry[1])
         redis.call('HDEL', KEYS[1] .. 'bus:pending-acks:' .. channel.name, 'l' .. entry[1])
         channel.entries, channel.removed = channel.entries - 1, channel.removed + 1

@@ -168,9 +168,9 @@ class BusShard:
                 for member, score in self._scored(name):
                     self.execute("ZADD", name, f"{max(0, score - ms):.0f}", member)
             if kind.startswith("bus:g:"):
-                seen = self.execute("HGET", name, "seen")
-                if seen is not None:
-                    self.execute("HSET", name, "seen", int(seen) - ms)
+                for field in ("seen", "blocks"):
+                    if self.execute("HEXISTS", name, field):
+                        self.execute("HINCRBY", name, field, -ms)
 
     def _scored(self, name: str) -> list[tuple[bytes, float]]:
         pairs = self.execute("ZRANGE", name, 0, -1, "WITHSCORES")

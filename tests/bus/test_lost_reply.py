@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import tests.bus.lost_reply_deliveries
 import tests.bus.lost_reply_exclusive
 import tests.bus.lost_reply_listeners
 import tests.bus.lost_reply_sessions  # noqa: F401 - registers cases

@@ -15,7 +15,14 @@ import pytest
 
 import coordq
 from coordq import AsyncSubscription, Client, ConsumerGroup
-from coordq.errors import AgentNotFound, AskFailed, ChannelFull, GroupNotFound, WaitTimeout
+from coordq.errors import (
+    AgentNotFound,
+    AskFailed,
+    ChannelFull,
+    DeliveryIncomplete,
+    GroupNotFound,
+    WaitTimeout,
+)
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -308,10 +315,25 @@ def test_system_events_are_published_as_topics(client: Client) -> None:
     assert delivery.body["id"] == task.id
 
 
+def test_delivery_can_be_proved(client: Client, shell: Shell) -> None:
+    """A broadcast can wait until all have acknowledged it; `delivery` says who has."""
+    with client.bus.subscribe("@ada") as ada, client.bus.subscribe("@bob"):
+        with pytest.raises(DeliveryIncomplete) as raised:
+            client.bus.broadcast("stop", wait=0.05)
+        assert {"@ada", "@bob"} <= set(raised.value.facts["missing"])
+        message_id = raised.value.facts["id"]
+
+        next(iter(ada)).ack()
+
+        assert client.bus.delivery(message_id).acknowledged == ("@ada",)
+        assert "waiting" in shell("bus", "delivery", message_id)
+        assert "@bob" in json.loads(shell("bus", "delivery", message_id, "--json"))["missing"]
+
+
 def test_the_bus_on_the_command_line(client: Client, shell: Shell) -> None:
     """`coordq bus` sends and inspects messages.
 
-    It has `publish`, `ask`, `tail`, `list`, `topics`, `show`, `groups`, `capacity` and
+    It has `publish`, `ask`, `tail`, `list`, `topics`, `show`, `groups`, `capacity`, `delivery` and
     `dead-letter`.
     """
     client.bus.add_group(ConsumerGroup("support", ("tickets.*",)))

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 from coordq.blocking_waits import waiting
 from coordq.bus.channel import BROADCAST, mailbox
 from coordq.bus.channel_capacity import ChannelCapacity
-from coordq.bus.consumer_group import ConsumerGroup
+from coordq.bus.consumer_group import ConsumerGroup, unnamed_settings
+from coordq.bus.delivery_report import DeliveryReport
 from coordq.bus.message import OutgoingMessage
 from coordq.bus.queries import ChannelView, GroupView
 from coordq.bus.question_cycle import order_of
@@ -19,15 +23,21 @@ from coordq.client import arguments, causal_order, request_reply, topology_check
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.batcher import AsyncBatcher
 from coordq.client.async_api.bus_dead_letters import AsyncBusDeadLettersAPI
-from coordq.client.async_api.causal_subscription import AsyncCausalSubscription
-from coordq.client.async_api.concurrency import per_loop
+from coordq.client.async_api.concurrency import per_loop, sleep
 from coordq.client.async_api.reply_waiter import AsyncReplyWaiter
 from coordq.client.async_api.subscription import AsyncSubscription
+from coordq.client.group_member import GroupMember
 from coordq.client.operations import bus, publish
 from coordq.client.operations.publish import TIMEOUT_S, Item, OverflowPolicy, PublishResult
-from coordq.client.prefetch_buffer import PREFETCH, consumer_group, new_consumer_name
+from coordq.client.prefetch_buffer import (
+    PREFETCH,
+    PrefetchBuffer,
+    consumer_group,
+    new_consumer_name,
+)
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError
 from coordq.fleet.topology.access import AccessView
 
 if TYPE_CHECKING:
@@ -50,6 +60,7 @@ class AsyncBusAPI(AsyncAPIBase):
         self._topology = topology
         self._batcher = per_loop(lambda: AsyncBatcher(engine, publish.PublishCalls(engine.shards)))
         self._replies = per_loop(lambda: AsyncReplyWaiter(engine))
+        self._subscriptions: WeakKeyDictionary[AsyncSubscription, int] = WeakKeyDictionary()
 
     # -- publish -------------------------------------------------------------------------------
 
@@ -147,9 +158,38 @@ class AsyncBusAPI(AsyncAPIBase):
         """
         return await self.publish(mailbox(agent), body, **options)
 
-    async def broadcast(self, body: Any, /, **options: Any) -> PublishResult:
-        """Sends a message to all agents that have a mailbox. Options are those of `publish`."""
-        return await self.publish(BROADCAST, body, **options)
+    async def broadcast(
+        self, body: Any, /, *, wait: float | timedelta | None = None, **options: Any
+    ) -> PublishResult:
+        """Sends a message to all agents that have a mailbox. Options are those of `publish`.
+
+        wait: seconds to wait until all have acknowledged it. Raises DeliveryIncomplete, with the
+            groups `@<agent>` that have not in `facts["missing"]`. The message still waits for them.
+        """
+        wait_s = arguments.timeout("wait", wait)
+        published = await self.publish(BROADCAST, body, **options)
+        if wait_s is not None and published.receivers:
+            bus.check_delivered(await self.delivery(published.id, wait=wait_s))
+        return published
+
+    async def delivery(
+        self, message_id: str, /, *, wait: float | timedelta | None = None
+    ) -> DeliveryReport:
+        """Returns which groups have acknowledged a message, hold it, or have given it up.
+
+        wait: seconds to wait at most until each group has acknowledged it or given it up.
+
+        A shard remembers about its last 50,000 messages, for a day. Raises MessageNotFound for
+        others, for turns of sessions, and for messages without receivers; InvalidMessage.
+        """
+        deadline, pause_s = monotonic() + (arguments.timeout("wait", wait) or 0), 0.005
+        while True:
+            report = await self._run(bus.delivery(self._shards, message_id))
+            left_s = deadline - monotonic()
+            if report.ended or left_s <= 0:
+                return report
+            await sleep(min(pause_s, left_s))
+            pause_s = min(2 * pause_s, 0.25)
 
     async def route(
         self,
@@ -272,10 +312,12 @@ class AsyncBusAPI(AsyncAPIBase):
         patterns: `*` stands for one word, `**` at the end for any number. `@<agent>` is the mailbox
             of an agent. Without patterns an existing group stays as it is.
         group: the consumers of a group share its messages. Default: a group of its own, which
-            receives all messages and ends with the subscription.
+            receives all messages and ends with the subscription. An existing group keeps the
+            settings that are not given; the defaults below are those of a new one.
         consumer: a name that stays the same after a restart, to receive at once what this consumer
             had not acknowledged.
-        prefetch: how many messages are fetched at a time.
+        prefetch: how many messages are fetched at a time at most. A consumer fetches what it
+            handles in 50 ms, so a slow one fetches only what `receive` returns.
         visibility_timeout: seconds until a message that is not acknowledged is given to another
             consumer. Default: 30.
         max_deliveries: after so many a message is a dead letter. Default: 5.
@@ -292,21 +334,26 @@ class AsyncBusAPI(AsyncAPIBase):
         Raises InvalidTopic, InvalidName, InvalidOption, InvalidTime, GroupNotFound; with
         order="causal" Conflict when the group has another consumer.
         """
-        made = consumer_group(
-            patterns,
-            group,
-            visibility=visibility_timeout,
-            max_deliveries=max_deliveries,
-            ordered=ordered,
-            abandon=idle_timeout,
-        )
+        settings = {
+            "visibility": visibility_timeout,
+            "max_deliveries": max_deliveries,
+            "ordered": ordered,
+            "abandon": idle_timeout,
+        }
+        made = consumer_group(patterns, group, **settings)
         options = causal_order.causal_options(
             order, causal_timeout, causal_buffer_size, causal, ordered=ordered
         )
         name = new_consumer_name() if consumer is None else arguments.claimant(consumer)
-        if options is not None:
-            return AsyncCausalSubscription(self._engine, made, name, prefetch, options)
-        return AsyncSubscription(self._engine, made, name, prefetch)
+        member = GroupMember(made, name, self._shards, unnamed_settings(settings))
+        subscription = AsyncSubscription(
+            self._engine,
+            PrefetchBuffer(member, prefetch)
+            if options is None
+            else causal_order.CausalPrefetchBuffer(member, prefetch, options),
+        )
+        self._subscriptions[subscription] = os.getpid()
+        return subscription
 
     # -- groups and channels -------------------------------------------------------------------
 
@@ -347,6 +394,10 @@ class AsyncBusAPI(AsyncAPIBase):
         return await self._run(bus.channel_capacities())
 
     async def close(self) -> None:
-        """Sends what is pending, and stops waiting for replies."""
+        """Sends what is pending, closes subscriptions, and stops waiting for replies."""
+        for subscription, pid in list(self._subscriptions.items()):
+            if pid == os.getpid():  # a fork leaves those of its parent alone
+                with suppress(CoordqError):  # what it holds is redelivered in time
+                    await subscription.close()
         await self._batcher.close()
         await self._replies.close()

@@ -3,51 +3,55 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, Self
-from uuid import uuid4
+from typing import Any, Final, Self
 
 from coordq.background_tasks import BackgroundTasks
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
-from coordq.bus.receive import ack_and_receive, extend_visibility
+from coordq.bus.receive import extend_visibility
 from coordq.bus.session import reply_to
 from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.delivery import AsyncDelivery
-from coordq.client.operations import bus
 from coordq.client.operations.operation import BLOCK_S
 from coordq.client.prefetch_buffer import (
-    EVENTS_EVERY_S,
+    PREFETCH_S,
     EntryAck,
     PrefetchBuffer,
     PrefetchedMessage,
     Settled,
-    group_ended,
     settlements,
 )
 from coordq.clock import monotonic
 from coordq.engine import bus_keys, keys
-from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.errors import CoordqError, GroupNotFound
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import blocking
+from coordq.errors import CoordqError
+from coordq.number_validation import whole
+
+REPLY_S: Final = 1.0
+"""For so long after its timeout `receive` waits for a reply, so that 0 finds a message too."""
 
 
 class AsyncSubscription(AsyncAPIBase):
     """A consumer of a group. Use it with `async with`, and iterate over it."""
 
-    def __init__(
-        self, engine: AsyncEngine, group: ConsumerGroup, consumer: str, prefetch: int
-    ) -> None:
+    def __init__(self, engine: AsyncEngine, buffer: PrefetchBuffer) -> None:
         super().__init__(engine)
-        self._buffer = PrefetchBuffer(group, consumer, prefetch)
-        self._fetchers: list[asyncio.Task[None]] = []
-        self._has_messages = asyncio.Event()
-        self._has_room = asyncio.Event()
-        self._has_room.set()
+        self._buffer = buffer
+        self._lock = asyncio.Lock()  # for the buffer; nobody holds it while waiting for a message
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._receivers = 0
+        self._fetching: asyncio.Task[float | CoordqError] | None = None
+        self._watchers: dict[int, asyncio.Task[None]] = {}
+        self._woken = asyncio.Event()
+        self._has_prefetched = asyncio.Event()
+        self._maintaining: asyncio.Task[None] | None = None
         self._acks: list[EntryAck] = []
         self._acking: asyncio.Future[None] | None = None
-        self._error: BaseException | None = None
         self._tasks = BackgroundTasks()
         self._closed = False
         self._opened = False
@@ -60,15 +64,25 @@ class AsyncSubscription(AsyncAPIBase):
     async def open(self) -> Self:
         """Creates the group, as the first `receive` does."""
         if not self._opened:
-            self._opened = True
-            only_new = not self.group.patterns
-            await self._run(bus.add_group(self._shards, self.group, only_new=only_new))
+            async with self._lock:
+                if not self._opened and not self._closed:
+                    await self._run(self._buffer.open())
+                    self._opened = True
+        if not self._closed and (self._maintaining is None or self._maintaining.done()):
+            self._has_prefetched = asyncio.Event()
+            method, every_s = weakref.WeakMethod(self._maintain), self._buffer.maintain_every_s()
+            self._maintaining = self._tasks.start(
+                _keep_maintained(method, self._has_prefetched, every_s)
+            )
         return self
 
     # -- receive -------------------------------------------------------------------------------
 
     async def receive(self, timeout: float | None = None) -> AsyncDelivery | None:
-        """Returns the next message, or None after `timeout` seconds. None: waits without limit."""
+        """Returns the next message, or None after `timeout` seconds. None: waits without limit.
+
+        Returns None also when the subscription is closed, before or during the call.
+        """
         found = await self.receive_many(1, timeout)
         return found[0] if found else None
 
@@ -79,26 +93,26 @@ class AsyncSubscription(AsyncAPIBase):
 
         ack: acknowledges these first.
         """
+        whole("limit", limit, 1)
         timeout_s = arguments.timeout("timeout", timeout)
         if ack:
             await self.ack_many(ack)
-        await self.open()
-        if self._fetchers and self._fetchers[0].get_loop() is not asyncio.get_running_loop():
+        self._loop = self._loop or asyncio.get_running_loop()
+        if self._loop is not asyncio.get_running_loop():
             raise CoordqError(
                 "A subscription belongs to the event loop that first received from it. "
                 "Subscribe again on this loop."
             )
-        self._start()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while not self._closed:
-                    found = await self._from_buffer(limit)
-                    if found:
-                        return found
-                    if self._error is not None:
-                        await self._raise()
-                    await self._has_messages.wait()
-        return []
+        await self.open()
+        deadline = None if timeout_s is None else monotonic() + timeout_s
+        self._receivers += 1
+        try:
+            async with asyncio.timeout(None if timeout_s is None else timeout_s + REPLY_S):
+                return [AsyncDelivery(self, each) for each in await self._receive(limit, deadline)]
+        except TimeoutError:
+            return []
+        finally:
+            self._receivers -= 1
 
     async def __aiter__(self) -> AsyncIterator[AsyncDelivery]:
         while not self._closed:
@@ -106,87 +120,74 @@ class AsyncSubscription(AsyncAPIBase):
             if delivery is not None:
                 yield delivery
 
-    async def _from_buffer(self, limit: int) -> list[AsyncDelivery]:
-        found: list[PrefetchedMessage] = []
-        buffer, messages, stale_since = (
-            self._buffer,
-            self._buffer.messages,
-            self._buffer.stale_since(),
-        )
-        try:
-            while messages and len(found) < limit:
-                found.append(messages.popleft())
-                last = found[-1]
-                if last.entry.since < stale_since and not await self.extend_visibility(last):
-                    buffer.returned(found.pop())
-        except BaseException:  # such as the caller's timeout: the next caller receives them
-            messages.extendleft(reversed(found))
-            self._has_messages.set()
-            raise
-        for prefetched in found:
-            buffer.delivered(prefetched)
-        if not messages and self._error is None:
-            self._has_messages.clear()
-        if len(messages) <= buffer.prefetch // 2:
-            self._has_room.set()
-        return [AsyncDelivery(self, prefetched) for prefetched in found]
+    async def _receive(self, limit: int, deadline: float | None) -> list[PrefetchedMessage]:
+        while True:
+            async with self._lock:
+                if self._closed:
+                    return []
+                found = await self._run(self._buffer.take(limit))
+            if found:
+                return found
+            if self._fetching is None or self._fetching.done():
+                self._fetching = self._tasks.start(self._fetch(limit))
+            wait_s = await asyncio.shield(self._fetching)  # a cancelled caller loses no message
+            if isinstance(wait_s, CoordqError):
+                raise wait_s
+            if wait_s > 0 and not self._closed:
+                left_s = BLOCK_S if deadline is None else deadline - monotonic()
+                if left_s <= 0:
+                    return []
+                await self._block(min(left_s, wait_s))
 
-    async def _raise(self) -> None:
-        """Raises the error that ended a fetcher. The next `receive` starts new ones."""
-        error, self._error = self._error, None
-        fetchers, self._fetchers = self._fetchers, []
-        for fetcher in fetchers:
-            fetcher.cancel()
-        await asyncio.gather(*fetchers, return_exceptions=True)
-        if error is not None:
-            raise error
+    async def _fetch(self, limit: int) -> float | CoordqError:
+        """Fills an empty buffer. Returns for how many seconds to wait, or the error to raise."""
+        async with self._lock:
+            if self._closed or self._buffer.messages:
+                return 0
+            self._woken.clear()
+            try:
+                wait_s = await self._run(self._buffer.fetch(limit, {}))
+            except CoordqError as error:
+                return error
+            if not self._buffer.messages:
+                return wait_s
+            self._has_prefetched.set()
+            return 0
 
-    # -- fetch ---------------------------------------------------------------------------------
+    async def _block(self, wait_s: float) -> None:
+        """Waits to be woken, on all shards at once."""
+        for shard in range(self._shards):
+            if shard not in self._watchers or self._watchers[shard].done():
+                self._watchers[shard] = self._tasks.start(self._watch(shard))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(wait_s):
+                await self._woken.wait()
 
-    def _start(self) -> None:
-        if not self._fetchers and not self._closed:
-            shards = range(self._shards)
-            self._fetchers = [self._tasks.start(self._fetch_all(shard)) for shard in shards]
-
-    async def _fetch_all(self, shard: int) -> None:
-        """Fetches the messages of a shard while the buffer has room."""
-        connection = await self._engine.dedicated(shard)
+    async def _watch(self, shard: int) -> None:
+        """Wakes the callers of `receive` when a shard may have a message."""
         key = bus_keys.marker(keys.root(self._namespace, shard), self.group.name)
-        try:
-            while True:
-                await self._has_room.wait()
-                block_s = await self._fetch(connection, shard)
-                if block_s > 0:
-                    await connection.block("BZPOPMIN", key, timeout_s=block_s)
-        except asyncio.CancelledError:
-            raise
-        except Exception as error:  # noqa: BLE001 - `receive` raises it
-            self._error = error
-            self._has_messages.set()
-        finally:
-            await connection.close()
+        words = ("BZPOPMIN", key, blocking(BLOCK_S))
+        with suppress(CoordqError):  # the next fetch meets the same error, and raises it
+            while not await self._engine.execute(shard, *words, timeout_s=BLOCK_S):
+                if not self._receivers:
+                    return
+            if not self._receivers:  # the message is for another consumer then
+                async with self._lock:
+                    if not self._closed:
+                        await self._run(self._buffer.member.heartbeat())
+            self._buffer.next_shard = shard
+            self._woken.set()
 
-    async def _fetch(self, connection: DedicatedConnection, shard: int) -> float:
-        """Fetches once. Returns for how many seconds to block; 0 when there may be more."""
-        buffer = self._buffer
-        taken = await connection.run(buffer.fetch(shard, buffer.prefetch - len(buffer.messages)))
-        if taken.missing_groups:
-            if not self.group.ephemeral:
-                raise group_ended(self.group)
-            # this consumer was away for so long that its group was removed
-            await self._run(bus.add_group(self._shards, self.group))
-        unreadable = buffer.add(shard, taken)
-        if unreadable:
-            await self.settle({shard: unreadable})
-        if buffer.messages:
-            self._has_messages.set()
-            if len(buffer.messages) >= buffer.prefetch:
-                self._has_room.clear()
-        if taken.entries or taken.more:
-            return 0.0
-        usual_s = EVENTS_EVERY_S if self.group.wants_events else BLOCK_S  # events wake nobody
-        due_ms = taken.next_due_ms
-        return usual_s if due_ms is None else max(0.001, min(usual_s, due_ms / 1000))
+    async def _maintain(self) -> bool:
+        """Does what is due also while the handler is busy. Returns False when closed."""
+        async with self._lock:
+            if not self._closed:
+                self._has_prefetched.clear()
+                with suppress(CoordqError):  # `receive` meets the same error, and raises it
+                    await self._run(self._buffer.maintain())
+                    if self._buffer.messages:
+                        self._has_prefetched.set()
+        return not self._closed
 
     # -- acknowledge ---------------------------------------------------------------------------
 
@@ -214,18 +215,7 @@ class AsyncSubscription(AsyncAPIBase):
 
     async def settle(self, settled: Settled) -> None:
         """Tells Redis what became of entries."""
-        for shard, each in settled.items():
-            if each:
-                await self._engine.run(
-                    ack_and_receive(
-                        shard,
-                        self._buffer.consumer,
-                        (),
-                        limit=0,
-                        nonce=uuid4().hex,
-                        settlements=each,
-                    )
-                )
+        await self._run(self._buffer.settle(settled))
 
     async def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
         """Keeps a message for another visibility timeout. False: another consumer has it."""
@@ -256,23 +246,47 @@ class AsyncSubscription(AsyncAPIBase):
     # -- close ---------------------------------------------------------------------------------
 
     async def close(self) -> None:
-        """Gives back the messages that were not received. A group without a name ends."""
-        if self._closed:
+        """Gives back the messages that are not acknowledged. A group without a name ends.
+
+        A coroutine that waits in `receive` returns.
+        """
+        self._closed, loop = True, self._loop
+        if loop is not None and loop is not asyncio.get_running_loop() and loop.is_running():
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.close(), loop))
             return
-        self._closed = True
-        self._has_messages.set()
-        for fetcher in self._fetchers:
-            fetcher.cancel()
-        await asyncio.gather(*self._fetchers, return_exceptions=True)
-        await self.settle(self._buffer.drain())
-        for shard in range(self._shards):  # other consumers receive what this one holds at once
-            await self._engine.run(self._buffer.leave(shard))
-        if self.group.ephemeral and self._opened:
-            with suppress(GroupNotFound):
-                await self._run(bus.delete_group(self._shards, self.group.name))
+        self._woken.set()
+        async with self._lock:
+            tasks = [
+                task
+                for task in self._tasks
+                if task is not self._fetching and task.get_loop() is asyncio.get_running_loop()
+            ]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            if self._opened:
+                self._opened = False
+                await self._run(self._buffer.close())
 
     async def __aenter__(self) -> Self:
         return await self.open()
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+async def _keep_maintained(
+    method: weakref.WeakMethod[Callable[[], Awaitable[bool]]],
+    has_prefetched: asyncio.Event,
+    every_s: float,
+) -> None:
+    """Maintains a subscription until it is closed, or nobody refers to it any more."""
+    while True:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(every_s):
+                await has_prefetched.wait()
+            await asyncio.sleep(PREFETCH_S / 2)
+        maintain = method()
+        if maintain is None or not await maintain():
+            return
+        del maintain

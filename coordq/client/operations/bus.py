@@ -12,14 +12,30 @@ from coordq.bus.channel import check_channel, check_group, shard_of_channel
 from coordq.bus.cleanup import BusCleanupPage, cleanup
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.dead_letters import DeadMessage
+from coordq.bus.delivery_report import (
+    DeliveryLogLine,
+    DeliveryReport,
+    GroupDelivery,
+    get_open_deliveries,
+    search_delivery_log,
+)
 from coordq.bus.queries import ChannelView, GroupView
 from coordq.client.operations.operation import Operation, chunks
 from coordq.engine.call import Call
-from coordq.errors import ChannelNotFound, GroupNotFound
+from coordq.errors import (
+    ChannelNotFound,
+    DeliveryIncomplete,
+    GroupNotFound,
+    InvalidMessage,
+    MessageNotFound,
+)
+from coordq.ids import is_id, shard_of
 from coordq.number_validation import whole
 
 CLEANUP_PAGES_MAX: Final = 50
 """Pages that are cleaned up at once; the leading supervisor does the rest."""
+NAMED_MAX: Final = 10
+"""Groups that the text of an error names."""
 
 
 def add_group(shards: int, group: ConsumerGroup, *, only_new: bool = False) -> Operation[None]:
@@ -108,6 +124,65 @@ def group(shards: int, name: str) -> Operation[GroupView]:
     if not found:
         raise GroupNotFound(f"There is no group {name!r}: `coordq bus groups` lists them.")
     return found[0]
+
+
+def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
+    """Reads what became of a message. Raises InvalidMessage, MessageNotFound."""
+    if not isinstance(message_id, str) or not is_id(message_id):
+        raise InvalidMessage(f"{message_id!r:.60} is no id: give the id that `publish` returned.")
+    for offset in range(shards):  # an id that the publisher chose may name another shard
+        shard = (shard_of(message_id) + offset) % shards
+        lines = yield from _logged(shard, message_id)
+        while lines:
+            states = yield from _group_deliveries(shard, lines)
+            # A group that has given it up meanwhile looks as if it had acknowledged it.
+            before, lines = lines, (yield from _logged(shard, message_id))
+            if lines == before:
+                return DeliveryReport(message_id, lines[-1].place[1:], states)
+    raise MessageNotFound(
+        f"There is no record of message {message_id}. Check the id: a shard remembers about its "
+        "last 50,000 messages for a day, but no turns of sessions, and none without receivers.",
+        id=message_id,
+    )
+
+
+def _logged(shard: int, message_id: str) -> Operation[list[DeliveryLogLine]]:
+    """Reads all lines about a message, the newest first; none if its publication is forgotten."""
+    cursor, lines = "+", list[DeliveryLogLine]()
+    while cursor:
+        cursor, page = yield search_delivery_log(shard, message_id, cursor)
+        lines += page
+    return lines if lines and lines[-1].what == "published" else []
+
+
+def _group_deliveries(
+    shard: int, lines: Sequence[DeliveryLogLine]
+) -> Operation[tuple[GroupDelivery, ...]]:
+    """Reads the state in each group, by the newest line that names the group."""
+    states: dict[str, GroupDelivery] = {}
+    for line in lines:
+        names = [name for name in line.groups.split(",") if name not in states]
+        if line.what in {"dead", "dropped"}:
+            states |= {name: GroupDelivery(name, line.what, reason=line.reason) for name in names}
+            continue
+        states |= {name: GroupDelivery(name, "acknowledged") for name in names}
+        for some in chunks(names):
+            found = yield get_open_deliveries(shard, line.place, line.entry_id, some)
+            states |= {each.group: each for each in found}
+    return tuple(states[name] for name in sorted(lines[-1].groups.split(",")))
+
+
+def check_delivered(report: DeliveryReport) -> None:
+    """Raises DeliveryIncomplete unless all groups have acknowledged a message."""
+    missing = [f"{one.group} ({one.state})" for one in report.groups if one.state != "acknowledged"]
+    if missing:
+        more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
+        raise DeliveryIncomplete(
+            f"Message {report.id} was published, but not acknowledged by "
+            f"{', '.join(missing[:NAMED_MAX])}{more}: see `coordq bus delivery {report.id}`.",
+            id=report.id,
+            missing=list(report.missing),
+        )
 
 
 def dead_letters(shards: int, group: str, channel: str, limit: int) -> Operation[list[DeadMessage]]:

@@ -2,47 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from threading import RLock
+from threading import Event, RLock
 from typing import Any, Self
-from uuid import uuid4
 
+from coordq.background_tasks import BackgroundTasks
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
-from coordq.bus.receive import ReceiveResult, ack_and_receive, extend_visibility
+from coordq.bus.receive import extend_visibility
 from coordq.bus.session import reply_to
 from coordq.client import arguments
-from coordq.client.operations import bus
 from coordq.client.operations.operation import BLOCK_S
 from coordq.client.prefetch_buffer import (
-    EVENTS_EVERY_S,
+    PREFETCH_S,
     EntryAck,
     PrefetchBuffer,
     PrefetchedMessage,
     Settled,
-    group_ended,
     settlements,
 )
 from coordq.client.sync_api.base import APIBase
+from coordq.client.sync_api.concurrency import sleep
 from coordq.client.sync_api.delivery import Delivery
 from coordq.clock import monotonic
 from coordq.engine import bus_keys, keys
 from coordq.engine.call import blocking
 from coordq.engine.sync_engine import Engine
-from coordq.errors import GroupNotFound
+from coordq.errors import CoordqError
+from coordq.number_validation import whole
 
 
 class Subscription(APIBase):
     """A consumer of a group. Thread-safe. Use it with `with`, and iterate over it."""
 
-    def __init__(self, engine: Engine, group: ConsumerGroup, consumer: str, prefetch: int) -> None:
+    def __init__(self, engine: Engine, buffer: PrefetchBuffer) -> None:
         super().__init__(engine)
-        self._buffer = PrefetchBuffer(group, consumer, prefetch)
-        self._lock = RLock()
+        self._buffer = buffer
+        self._lock = RLock()  # for the buffer; nobody holds it while waiting for a message
         self._blocking_shard = 0
         self._closed = False
-        self._run(bus.add_group(engine.shards, group, only_new=not group.patterns))
+        self._has_prefetched = Event()
+        self._run(buffer.open())
+        BackgroundTasks.start_thread(
+            _keep_maintained,
+            weakref.WeakMethod(self._maintain),
+            self._has_prefetched,
+            buffer.maintain_every_s(),
+            name="coordq-subscription",
+        )
 
     @property
     def group(self) -> ConsumerGroup:
@@ -56,7 +65,10 @@ class Subscription(APIBase):
     # -- receive -------------------------------------------------------------------------------
 
     def receive(self, timeout: float | None = None) -> Delivery | None:
-        """Returns the next message, or None after `timeout` seconds. None: waits without limit."""
+        """Returns the next message, or None after `timeout` seconds. None: waits without limit.
+
+        Returns None also when the subscription is closed, before or during the call.
+        """
         found = self.receive_many(1, timeout)
         return found[0] if found else None
 
@@ -67,23 +79,47 @@ class Subscription(APIBase):
 
         ack: acknowledges these in the same round trip.
         """
+        whole("limit", limit, 1)
         timeout_s = arguments.timeout("timeout", timeout)
         deadline = None if timeout_s is None else monotonic() + timeout_s
         settled = settlements("a", [each.entry for each in ack if each.entry.ack_one()])
-        with self._lock:
-            while True:
-                found = self._from_buffer(limit)
-                if found:
+        try:
+            found = self._receive(limit, deadline, settled)
+        except CoordqError:
+            if ack or not self._closed:
+                raise
+            found = []
+        return [Delivery(self, prefetched) for prefetched in found]
+
+    def _receive(
+        self, limit: int, deadline: float | None, settled: Settled
+    ) -> list[PrefetchedMessage]:
+        while True:
+            with self._lock:
+                if self._closed:
                     self.settle(settled)
-                    return found
-                wait_s = self._fetch(limit, settled)
-                settled = {}
-                if self._buffer.messages:
-                    continue
+                    return []
+                found, wait_s = self._take_or_fetch(limit, settled)
+            settled = {}
+            if found:
+                return found
+            if wait_s > 0:
                 left_s = BLOCK_S if deadline is None else deadline - monotonic()
                 if left_s <= 0:
                     return []
                 self._block(min(left_s, wait_s))
+
+    def _take_or_fetch(self, limit: int, settled: Settled) -> tuple[list[PrefetchedMessage], float]:
+        """Returns messages, and for how many seconds to wait if there is none."""
+        buffer, wait_s = self._buffer, 0.0
+        if not buffer.messages:
+            wait_s = self._run(buffer.fetch(limit, settled))
+        elif settled:
+            self.settle(settled)
+        found = self._run(buffer.take(limit))
+        if buffer.messages and not self._has_prefetched.is_set():
+            self._has_prefetched.set()
+        return found, 0 if buffer.messages else wait_s
 
     def __iter__(self) -> Iterator[Delivery]:
         while not self._closed:
@@ -91,50 +127,20 @@ class Subscription(APIBase):
             if delivery is not None:
                 yield delivery
 
-    def _from_buffer(self, limit: int) -> list[Delivery]:
-        found: list[PrefetchedMessage] = []
-        buffer, messages, stale_since = (
-            self._buffer,
-            self._buffer.messages,
-            self._buffer.stale_since(),
-        )
-        try:
-            while messages and len(found) < limit:
-                found.append(messages.popleft())
-                last = found[-1]
-                if last.entry.since < stale_since and not self.extend_visibility(last):
-                    buffer.returned(found.pop())
-        except BaseException:  # such as an unreachable Redis: the next caller receives them
-            messages.extendleft(reversed(found))
-            raise
-        for prefetched in found:
-            buffer.delivered(prefetched)
-        return [Delivery(self, prefetched) for prefetched in found]
-
-    # -- fetch ---------------------------------------------------------------------------------
-
-    def _fetch(self, limit: int, settled: Settled) -> float:
-        """Asks each shard in turn. Returns for how many seconds to block if nothing came."""
-        wait_s, want = BLOCK_S, max(self._buffer.prefetch, limit)
-        for shard in range(self._shards):
-            call = self._buffer.fetch(shard, want, settled.get(shard, ()))
-            taken: ReceiveResult = self._engine.run(call)
-            if taken.missing_groups:
-                if not self.group.ephemeral:
-                    raise group_ended(self.group)
-                # this consumer was away for so long that its group was removed
-                self._run(bus.add_group(self._shards, self.group))
-            self.settle({shard: self._buffer.add(shard, taken)})
-            if taken.next_due_ms is not None:
-                wait_s = min(wait_s, taken.next_due_ms / 1000)
-        return wait_s
+    def _maintain(self) -> bool:
+        """Does what is due also while the handler is busy. Returns False when closed."""
+        with self._lock, suppress(CoordqError):  # `receive` meets the same error, and raises it
+            if not self._closed:
+                self._has_prefetched.clear()
+                self._run(self._buffer.maintain())
+                if self._buffer.messages:
+                    self._has_prefetched.set()
+        return not self._closed
 
     def _block(self, wait_s: float) -> None:
         """Waits to be woken, on one shard after the other."""
         self._blocking_shard = (self._blocking_shard + 1) % self._shards
         block_s = max(0.001, wait_s / self._shards)
-        if self.group.wants_events:  # events wake nobody
-            block_s = min(block_s, EVENTS_EVERY_S)
         root = keys.root(self._namespace, self._blocking_shard)
         words = ("BZPOPMIN", bus_keys.marker(root, self.group.name), blocking(block_s))
         self._engine.execute(self._blocking_shard, *words, timeout_s=block_s)
@@ -157,18 +163,7 @@ class Subscription(APIBase):
 
     def settle(self, settled: Settled) -> None:
         """Tells Redis what became of entries."""
-        for shard, each in settled.items():
-            if each:
-                self._engine.run(
-                    ack_and_receive(
-                        shard,
-                        self._buffer.consumer,
-                        (),
-                        limit=0,
-                        nonce=uuid4().hex,
-                        settlements=each,
-                    )
-                )
+        self._run(self._buffer.settle(settled))
 
     def extend_visibility(self, prefetched: PrefetchedMessage) -> bool:
         """Keeps a message for another visibility timeout. False: another consumer has it."""
@@ -197,20 +192,31 @@ class Subscription(APIBase):
     # -- close ---------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Gives back the messages that were not received. A group without a name ends."""
-        if self._closed:
-            return
-        self._closed = True
+        """Gives back the messages that are not acknowledged. A group without a name ends.
+
+        Any thread may call it; one that waits in `receive` returns, within two seconds at most.
+        """
         with self._lock:
-            self.settle(self._buffer.drain())
-            for shard in range(self._shards):  # other consumers receive what this one holds at once
-                self._engine.run(self._buffer.leave(shard))
-            if self.group.ephemeral:
-                with suppress(GroupNotFound):
-                    self._run(bus.delete_group(self._shards, self.group.name))
+            if not self._closed:
+                self._closed = True
+                self._has_prefetched.set()
+                self._run(self._buffer.close())
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _keep_maintained(
+    method: weakref.WeakMethod[Callable[[], bool]], has_prefetched: Event, every_s: float
+) -> None:
+    """Maintains a subscription until it is closed, or nobody refers to it any more."""
+    while True:
+        if has_prefetched.wait(every_s):
+            sleep(PREFETCH_S / 2)
+        maintain = method()
+        if maintain is None or not maintain():
+            return
+        del maintain

@@ -115,8 +115,8 @@ def test_the_visibility_of_buffered_messages_is_extended(redis_url: str, namespa
                     group="g", visibility_timeout=6, order="causal", causal_timeout=LONG_TIMEOUT
                 ) as messages,
             ):
-                assert await messages.receive(0.01) is None
                 sync.bus.publish("t.x", 2, causal=ada)
+                assert await messages.receive(0.01) is None
                 await wait_until_async(lambda: len(visibility_deadlines(sync)) > 1)
                 given = max(visibility_deadlines(sync))
                 await wait_until_async(lambda: max(visibility_deadlines(sync)) > given)

@@ -1,4 +1,4 @@
-"""A prefetched message that `receive` could not return stays buffered for the next call."""
+"""A message that waits in the buffer of a consumer is neither lost nor counted as delivered."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import math
 import pytest
 
 from coordq.client.async_client import connect_async
-from coordq.client.client import connect
+from coordq.client.client import Client, connect
 from coordq.client.prefetch_buffer import PrefetchBuffer
 from coordq.errors import RedisUnreachable
 from tests.proxy import LossyProxy
-from tests.waiting import wait_until_async
 
 pytestmark = pytest.mark.live
 
@@ -54,7 +53,7 @@ def test_prefetched_messages_survive_a_receive_timeout(proxy: LossyProxy, namesp
         ):
             assert await messages.receive(0.01) is None
             await client.bus.publish_many([("t.x", n) for n in range(3)])
-            await wait_until_async(lambda: len(messages._buffer.messages) == 3)
+            await messages._fetch(3)
             proxy.stall()
             assert await messages.receive(0.2) is None
             proxy.resume()
@@ -66,5 +65,39 @@ def test_prefetched_messages_survive_a_receive_timeout(proxy: LossyProxy, namesp
                 (1, 1),
                 (2, 1),
             ]
+
+    asyncio.run(main())
+
+
+def test_a_new_consumer_takes_only_what_it_asks_for(sharded_url: str) -> None:
+    """The rest is there for other consumers, on every shard."""
+    with connect(sharded_url) as client, client.bus.subscribe("t.*", group="g") as messages:
+        client.bus.publish_many([(f"t.x{n}", n) for n in range(40)])
+
+        assert messages.receive(60) is not None
+        assert client.bus.group("g").counters["taken"] == 1
+
+
+@pytest.mark.parametrize("max_deliveries", [1, 5])
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_a_busy_consumer_gives_its_buffer_back(
+    client: Client, url: str, kind: str, max_deliveries: int
+) -> None:
+    """Another consumer gets the messages in order, uncounted, long before the visibility ends."""
+
+    async def main() -> None:
+        sync = client.bus.subscribe(
+            "t.*", group="g", visibility_timeout=600, max_deliveries=max_deliveries
+        )
+        client.bus.publish_many([("t.x", n) for n in range(30)])
+        async with connect_async(url) as other, other.bus.subscribe(group="g") as messages:
+            if kind == "sync":
+                sync._run(sync._buffer.fetch(30, {}))
+            else:
+                await messages._fetch(30)
+
+            found = await asyncio.to_thread(client.bus.subscribe(group="g").receive_many, 30, 60)
+
+        assert [(each.body, each.message.attempt) for each in found] == [(n, 1) for n in range(30)]
 
     asyncio.run(main())

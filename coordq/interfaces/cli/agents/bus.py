@@ -14,6 +14,7 @@ from coordq.interfaces.cli.agents.bus_channels import (
     bus_topics,
 )
 from coordq.interfaces.cli.agents.bus_dead_letter import bus_dead_letter
+from coordq.interfaces.cli.agents.bus_delivery import bus_delivery
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.message_body import body_options, read_body, read_json, read_lines
@@ -217,5 +218,13 @@ def _read_lines(file: str) -> list[Any]:
     return [read_json(line, f"line {number}") for number, line in lines if line.strip()]
 
 
-for _command in (bus_list, bus_topics, bus_show, bus_groups, bus_capacity, bus_dead_letter):
+for _command in (
+    bus_list,
+    bus_topics,
+    bus_show,
+    bus_groups,
+    bus_capacity,
+    bus_delivery,
+    bus_dead_letter,
+):
     bus_command.add_command(_command)

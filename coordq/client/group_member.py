@@ -1,0 +1,95 @@
+"""A subscription as a member of its consumer group, shared by both clients."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+from uuid import uuid4
+
+from coordq.bus.consumer_group import ConsumerGroup
+from coordq.bus.receive import ReceiveResult, Settlement, ack_and_receive
+from coordq.client.operations import bus
+from coordq.client.operations.operation import Operation
+from coordq.engine.call import Call
+from coordq.errors import GroupNotFound
+
+HEARTBEAT_S: Final = 2.0
+_log = logging.getLogger("coordq")
+
+
+class GroupMember:
+    """Joins a group, receives from it, shows that it is alive, and leaves.
+
+    keep: the settings that an existing group keeps, as names of fields.
+    """
+
+    def __init__(
+        self, group: ConsumerGroup, consumer: str, shards: int, keep: Sequence[str]
+    ) -> None:
+        self.group = group
+        """After `join`, the group as Redis knows it."""
+        self.consumer = consumer
+        self.shards = shards
+        self._asked = group
+        self._keep = keep
+        self._owns_group = group.ephemeral
+        self._joined: set[int] = set()
+
+    def join(self) -> Operation[None]:
+        """Creates the group, or changes what the subscription names."""
+        asked = self._asked
+        with suppress(GroupNotFound):
+            known = (yield from bus.group(1, asked.name)).group
+            kept = {field: getattr(known, field) for field in self._keep}
+            self.group = replace(asked, **kept) if asked.patterns else known
+        yield from bus.add_group(self.shards, self.group, only_new=not asked.patterns)
+
+    def receive(
+        self, shard: int, limit: int, settled: Sequence[Settlement] = ()
+    ) -> Operation[ReceiveResult]:
+        """Settles messages and fetches up to `limit`. Raises GroupNotFound."""
+        taken: ReceiveResult = yield self._call(shard, limit, settled)
+        self._joined.add(shard)
+        if taken.missing_groups:
+            name = self.group.name
+            if not self._owns_group:
+                raise GroupNotFound(
+                    f"Group {name!r} was deleted, or was idle for too long: subscribe again.",
+                    group=name,
+                )
+            _log.warning(
+                "subscription %s was silent for too long and may have missed messages", name
+            )
+            self._joined.discard(shard)
+            yield from self.join()
+        return taken
+
+    def heartbeat(self) -> Operation[None]:
+        """Shows that the consumer is alive, and wakes another one if messages wait."""
+        for shard in range(self.shards):
+            yield from self.receive(shard, 0)
+
+    def leave(self) -> Operation[None]:
+        """Gives back all that the consumer holds, also after a lost reply. Its own group ends."""
+        owned, self._owns_group = self._owns_group, False
+        self._joined.clear()
+        for shard in range(self.shards):
+            yield self._call(shard, 0, ())
+        if owned:
+            with suppress(GroupNotFound):
+                yield from bus.delete_group(self.shards, self.group.name)
+
+    def _call(self, shard: int, limit: int, settled: Sequence[Settlement]) -> Call[ReceiveResult]:
+        return ack_and_receive(
+            shard,
+            self.consumer,
+            [self.group.name],
+            limit=limit,
+            nonce=uuid4().hex,
+            settlements=settled,
+            is_first_call=shard not in self._joined,
+            prefetch=True,
+        )

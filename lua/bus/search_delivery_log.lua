@@ -1,0 +1,40 @@
+--[[
+bus/search_delivery_log: finds the lines about a message in up to eight pages of lib/delivery_log.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  id        of the message
+ARGV[2]  cursor    "+" to begin, then what the last call returned
+
+Returns  {cursor, line, ...}
+         cursor  "" when the publication was found, or the log is at its end
+         line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the publication
+]]
+local PAGES_MAX, key, wanted, reply = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. ARGV[1] .. ' ', { '' }
+
+-- Adds the lines of a page to the reply. Returns whether the publication is among them.
+local function search(page)
+  local places, at = {}, string.find(page, wanted, 1, true)
+  while at do
+    places[#places + 1] = at + #wanted
+    at = string.find(page, wanted, at + 1, true)
+  end
+  for i = #places, 1, -1 do
+    local entry, rest = string.match(page, '^(%d+%-%d+)[^\r]*\r(%l+ %S+ %S* [^\n]*)', places[i])
+    if entry then
+      reply[#reply + 1] = entry .. ' ' .. rest
+      if string.match(rest, '^published ') then return true end
+    end
+  end
+  return false
+end
+
+local cursor = ARGV[2]
+if cursor == '+' and search(redis.call('GET', key) or '') then return reply end
+for _ = 1, PAGES_MAX do
+  local page = redis.call('XREVRANGE', key .. ':older', cursor, '-', 'COUNT', 1)[1]
+  if not page or search(page[2][2]) then return reply end
+  cursor = '(' .. page[1]
+end
+reply[1] = cursor
+return reply

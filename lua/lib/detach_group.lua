@@ -1,0 +1,50 @@
+--[[
+lib/detach_group: drops the messages of a channel for a group that was removed, or does not subscribe to it any more.
+
+Needs lib/channel and lib/group. `work` is {left = how many entries this call may still drop}.
+]]
+--- @include lib/delivery_log
+-- Drops what a removed group holds of a stream, and then what it has not read. Returns whether that was all.
+local function drop_from_stream(group, stream, work)
+  local key, held = KEYS[1] .. 'bus:s:' .. stream, KEYS[1] .. 'bus:in-flight:' .. group
+  while work.left > 0 do
+    local ids, sizes, headers = {}, {}, {}
+    for _, pending_entry in ipairs(redis.call('XPENDING', key, group, '-', '+', math.min(100, work.left))) do
+      local entry = redis.call('XRANGE', key, pending_entry[1], pending_entry[1])[1]
+      ids[#ids + 1], sizes[#sizes + 1] = pending_entry[1], entry and size_of(entry[2]) or 0
+      headers[#ids] = entry and entry[2][2] or ''
+      redis.call('ZREM', held, stream .. ' ' .. pending_entry[1])
+    end
+    if #ids > 0 then
+      redis.call('XACK', key, group, unpack(ids))
+    else
+      local read = redis.call('XREADGROUP', 'GROUP', group, '-', 'COUNT', math.min(100, work.left), 'NOACK', 'STREAMS',
+        key, '>')
+      for _, entry in ipairs(read and read[1] and read[1][2] or {}) do
+        ids[#ids + 1], sizes[#sizes + 1] = entry[1], size_of(entry[2])
+        headers[#ids] = entry[2][2]
+      end
+    end
+    if #ids == 0 then return true end
+    remove_acknowledged(group, stream, ids, table.concat(sizes, ' '))
+    log_deliveries('dropped', stream, group, ids, headers, 'the group is not subscribed any more')
+    work.left = work.left - #ids
+    if redis.call('HEXISTS', KEYS[1] .. 'bus:removed-groups', group) == 1 then
+      change_counter(group, 'dropped', #ids)
+    end
+  end
+  return false
+end
+
+-- Detaches a removed group from a channel when nothing is left to drop there.
+local function detach_group(channel, group, work)
+  for lane in string.gmatch(channel.lanes, '.') do
+    if not drop_from_stream(group, lane .. channel.name, work) then return false end
+  end
+  for lane in string.gmatch(channel.lanes, '.') do
+    redis.pcall('XGROUP', 'DESTROY', KEYS[1] .. 'bus:s:' .. lane .. channel.name, group)
+    redis.call('ZREM', KEYS[1] .. 'bus:unread-index:' .. group, lane .. channel.name)
+  end
+  redis.call('HDEL', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group)
+  return true
+end

@@ -1,0 +1,92 @@
+"""`client.bus.delivery` says "acknowledged" only of groups that have acknowledged."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from coordq import Client, ConsumerGroup, connect, new_id
+from coordq.errors import InvalidMessage, MessageNotFound
+
+pytestmark = pytest.mark.live
+
+
+def states(client: Client, message_id: str) -> dict[str, str]:
+    """The state in each group, with its consumer or reason."""
+    groups = client.bus.delivery(message_id).groups
+    return {one.group: f"{one.state} {one.consumer}{one.reason}".strip() for one in groups}
+
+
+@pytest.mark.parametrize("shard", [0, 1])
+def test_each_group_has_its_state(sharded_url: str, shard: int) -> None:
+    """Also with an id of another shard, after a requeue, and when the message itself is gone."""
+    with connect(sharded_url) as client:
+        a, b, c, _, _ = (client.bus.subscribe("t.*", group=name, consumer=name) for name in "abcde")
+        sent = client.bus.publish("t.x", 1, id=new_id(shard)).id
+        client.bus.add_group(ConsumerGroup("late", ("t.*",)))
+        next(iter(a)).ack()
+        held = next(iter(b))
+        next(iter(c)).reject("not for me")
+        client.bus.delete_group("e")
+        dropped = "dropped the group is not subscribed any more"
+        assert states(client, sent) == {
+            "a": "acknowledged",
+            "b": "held b",
+            "c": "dead not for me",
+            "d": "waiting",
+            "e": dropped,
+        }
+
+        client.bus.dead_letters.requeue(client.bus.dead_letters.list()[0].id)
+        assert states(client, sent)["c"] == "waiting"
+        next(iter(c)).ack()
+        held.ack()
+        client.bus.delete_group("d")
+
+        report = client.bus.delivery(sent)
+        assert (report.acknowledged, report.missing) == (("a", "b", "c"), ("d", "e"))
+
+
+def test_a_shed_message_is_dead_for_those_who_had_not_read_it(client: Client) -> None:
+    """It leaves the channel as an acknowledged one does."""
+    client.bus.set_channel_capacity("t.x", max_entries=1, max_bytes=10**6)
+    fast, _ = (client.bus.subscribe("t.*", group=name) for name in ("fast", "slow"))
+    sent = client.bus.publish("t.x", 1, priority="low").id
+    next(iter(fast)).ack()
+
+    client.bus.publish("t.x", 2, on_full="shed")
+
+    assert states(client, sent) == {"fast": "acknowledged", "slow": "dead shed"}
+
+
+def test_a_message_that_is_being_rejected_never_looks_acknowledged(client: Client) -> None:
+    """The report takes several calls, and the rejection may come between them."""
+    with ThreadPoolExecutor() as pool, client.bus.subscribe("t.*") as messages:
+        for _ in range(50):
+            sent = client.bus.publish("t.x", 1).id
+            pool.submit(next(iter(messages)).reject, "no")
+
+            assert client.bus.delivery(sent, wait=60).acknowledged == ()
+
+
+def test_a_broadcast_returns_when_all_have_acknowledged(client: Client) -> None:
+    """Without agents that is at once."""
+    assert client.bus.broadcast("stop", wait=60).receivers == 0
+    with ThreadPoolExecutor() as pool, client.bus.subscribe("@ada") as ada:
+        pool.submit(lambda: next(iter(ada)).ack())
+
+        assert states(client, client.bus.broadcast("stop", wait=60).id) == {"@ada": "acknowledged"}
+
+
+def test_the_oldest_messages_are_forgotten(client: Client) -> None:
+    """The log is bounded. Long names of groups fill it fast."""
+    for number in range(100):
+        client.bus.add_group(ConsumerGroup(f"{number:0100}", ("t.*",)))
+    sent = [client.bus.publish("t.x", n).id for n in range(470)]
+
+    assert len(client.bus.delivery(sent[100]).missing) == 100
+    with pytest.raises(MessageNotFound):
+        client.bus.delivery(sent[0])
+    with pytest.raises(InvalidMessage):
+        client.bus.delivery("nonsense")
