@@ -85,7 +85,11 @@ local function end_task(task, state, outcome, detail)
   if task.flags ~= '-' and string.find(task.flags, '[hg]') then get_limits().release(task) end
   local plain = task.options == '' and task.flags == '-'
   local dependents = not plain and has_dependents(task)
-  if dependents then note_ended(task, outcome) end
+  if dependents then
+    note_ended(task, outcome)
+  elseif not plain and string.find(task.flags, 'm', 1, true) and not string.find(task.flags, 'y', 1, true) then
+    ended_tasks[#ended_tasks + 1] = { id = task.id, ended_again = true }
+  end
   task.state, task.version, task.since = state, task.version + 1, now
   if state == 's' and has_checkpoint(task) then delete_checkpoint(task) end
   local text = format_record(task, outcome)

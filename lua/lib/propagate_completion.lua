@@ -258,6 +258,19 @@ local function make_flows()
     flow_counts, durations = {}, {}
   end
 
+  -- A requeued step has ended, whose edges were fired at its first end. Handlers that have begun to wait since are at
+  -- the end of its list; they run again, and look at all that they wait for. An audit finds any beyond the budget.
+  local function resume_new_waiters(id)
+    for _, edge in ipairs(budget > 0 and redis.call('LRANGE', KEYS[1] .. 'children:' .. id, -budget, -1) or {}) do
+      local task = string.sub(edge, 23) == 'aw' and get_waits().is_waiting_for(string.sub(edge, 1, 22), id)
+        and load_record(string.sub(edge, 1, 22))
+      if task and task.state == 'p' then
+        budget = budget - 1
+        get_waits().resume(task, nil, nil)
+      end
+    end
+  end
+
   -- parents: whose edges are to be fired besides those of ended tasks.
   function flows.propagate(parents)
     local batch = parents or {}
@@ -265,8 +278,10 @@ local function make_flows()
       local ended = ended_tasks
       ended_tasks = {}
       for _, task in ipairs(ended) do
-        local parent = parent_from(task)
-        if string.find(task.flags, 'v', 1, true) and option(task, 'E') then
+        local parent = not task.ended_again and parent_from(task)
+        if not parent then
+          resume_new_waiters(task.id)
+        elseif string.find(task.flags, 'v', 1, true) and option(task, 'E') then
           flows.retry(parent.flow).reset_callback(load_record(task.id), '')
           count_for_flow(parent.flow, 'left', 0)
         else

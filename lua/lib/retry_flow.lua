@@ -40,12 +40,6 @@ local function make_retry(flow, flows)
     return not first or first.state == 'f'
   end
 
-  -- Whether the child of an edge is suspended until the next end of a requeued task.
-  local function waits_again(edge, task)
-    local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. string.sub(edge, 1, 22), 'wait')
-    return wait and string.find(wait, task.id, 1, true)
-  end
-
   -- Removes edges to tasks that were told of the end and must not be told again: those outside the flow, and suspended
   -- ones. stays: its failure stays, and an edge to itself records that a suspended task has handled it.
   local function remove_notified_edges(task, stays)
@@ -54,7 +48,8 @@ local function make_retry(flow, flows)
     local children_key, was_awaited = KEYS[1] .. 'children:' .. task.id, false
     for _, edge in ipairs(redis.call('LRANGE', children_key, 0, -1)) do
       local child = string.sub(edge, 24, 24) ~= 'w' and load_record(string.sub(edge, 1, 22))
-      local is_kept = child and option(child, 'f') == flow or not child and waits_again(edge, task)
+      local is_kept = child and option(child, 'f') == flow
+        or not child and get_waits().is_waiting_for(string.sub(edge, 1, 22), task.id)
       if not is_kept then redis.call('LREM', children_key, 0, edge) end
       was_awaited = was_awaited or string.sub(edge, 24, 24) == 'w'
     end

@@ -57,6 +57,12 @@ local function make_waits()
     if at then redis.call('LSET', KEYS[1] .. 'children:' .. parent, at, NO_EDGE) end
   end
 
+  -- Whether the present wait of a handler names another task.
+  function waits.is_waiting_for(id, other_id)
+    local wait = redis.call('HGET', KEYS[1] .. 'checkpoint:' .. id, 'wait')
+    return wait and string.find(wait, other_id, 1, true) ~= nil
+  end
+
   -- Removes all that would resume the task.
   function waits.remove(task)
     local wait = waits.get(task)

@@ -12,7 +12,8 @@ Returns  {result, ...}  per id: "ok", "missing", "foreign" (its record was not w
 
 A requeued task starts over: its attempts and crashes are 0, and its timeouts start again. Its version grows, and its
 old fences are refused. It continues at its last checkpoint, and repeats waits that failed. Tasks that waited for it
-were told of its first end, and are not told of the next. A step without a handler cannot be requeued.
+were told of its first end, and are not told of the next unless they wait again.
+A step without a handler cannot be requeued.
 
 A flow that has failed goes on with a requeued step, by a partial retry (lib/retry_flow). A flow that still runs does
 so in place of failing: its field requeued has the step's queue. A callback runs by itself.
@@ -48,6 +49,9 @@ local function requeue(task)
   if has_checkpoint(task) then clear_failed_waits(task) end
   task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
   local flags = string.gsub(task.flags, '[^rdsmnvzy]', '')
+  if not option(task, 'f') and redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 0 then
+    flags = string.gsub(flags, 'z', '') -- its old edges are gone, and new ones are for its next end
+  end
   task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'
   task.flags = flags == '' and '-' or flags
   redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))

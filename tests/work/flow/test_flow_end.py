@@ -137,6 +137,26 @@ def test_a_requeued_step_may_wait_for_another_one(flows: FlowClient) -> None:
     assert flows.outcome(flow) == "succeeded"
 
 
+@pytest.mark.parametrize("in_flow", [False, True])
+def test_a_new_wait_gets_the_next_end_of_a_requeued_task(
+    flows: FlowClient, *, in_flow: bool
+) -> None:
+    """Its first end has answered an earlier wait."""
+    if in_flow:
+        flows.start(step("parent"), step("child"))
+    else:
+        for key in ("parent", "child"):
+            flows.shard.enqueue(args={"key": key})
+    for how in ("failed", "succeeded"):
+        claims = flows.take()
+        suspend(flows.shard, claims["parent"], wait("tasks", ids=(claims["child"].id,)))
+        flows.finish(claims["child"], how)
+        if how == "failed":
+            flows.shard.requeue(claims["child"].id)
+
+    flows.end("parent")
+
+
 def test_a_failure_that_a_handler_waited_for_stays_handled(flows: FlowClient) -> None:
     """The handler has succeeded, and does not run again to handle it."""
     parent, child, bad = step("parent"), step("child"), step("bad")
