@@ -122,7 +122,7 @@ def cleanup_sessions(bus: BusShard) -> tuple[Call[Any], Check]:
     bus.execute("ZADD", f"{bus.root}bus:sessions:due", "1", session_id)
 
     def check(_: Any) -> None:
-        assert bus.run(talk.get_session(session_id))[0].close_reason == "idle"
+        assert bus.execute("HGET", bus_keys.session(bus.root, session_id), "why") == b"idle"
 
     return talk.cleanup_sessions(bus.shard), check
 

@@ -16,11 +16,12 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.blocking_waits import allow_blocking_waits
+from coordq.blocking_waits import allow_blocking_waits, report_waits_to
 from coordq.bus.receive import EVENTS, SUSPECT
 
 if TYPE_CHECKING:
@@ -124,9 +125,15 @@ class MessageDispatcher:
         self._mean_s = 0.0
         """How long a message takes, as a moving average."""
         with allow_blocking_waits():  # a listener holds no slot that a task needs
-            self._context: Context = copy_context()
+            self._first_context = copy_context()
         self._tasks = BackgroundTasks()
         self._launch_scheduled = False
+
+    @cached_property
+    def _context(self) -> Context:
+        """What handlers start with; made on the event loop."""
+        self._first_context.run(report_waits_to, self._count_wait)
+        return self._first_context
 
     @property
     def busy(self) -> bool:
@@ -161,6 +168,10 @@ class MessageDispatcher:
                 at -= 1
             queue.waiting.insert(at, (consumer, one))
         self._update_ready(queue)
+
+    def _count_wait(self, claim: MessageClaim, change: int, _queue: str) -> None:
+        claim.waits += change
+        self.set_waiting(claim, waiting=claim.waits > 0)
 
     def set_waiting(self, claim: MessageClaim, *, waiting: bool) -> None:
         """Note that a handler waits for room or for an answer, and holds no slot, or goes on.

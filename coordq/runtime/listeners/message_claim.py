@@ -66,6 +66,8 @@ class MessageClaim:
     shard: int = 0
     queued_s: float = 0.0
     """When it was given to the dispatcher, in monotonic seconds."""
+    waits: int = 0
+    """For how many things its handler waits now; see `blocking_waits.waiting`."""
     replies: int = 0
     """How many replies were sent, partial ones included."""
     answered: bool = False

@@ -115,4 +115,5 @@ def test_former_leader_closes_no_session(bus: BusShard, client: Client, redis_ur
     with pytest.raises(StaleEpoch):
         clean(bus, redis_url, BusJanitor(), epoch=8)
 
-    assert session.get().state == "open"
+    # `get` would close it itself
+    assert bus.execute("HGET", bus_keys.session(bus.root, session.id), "state") == b"open"
