@@ -19,11 +19,12 @@ DELIVERIES_MAX: Final = 1000
 ABANDON_MAX_S: Final = 10 * 365 * 86_400.0
 _FIELDS: Final = {
     "visibility": "visibility_s",
-    "abandon": "abandon_s",
     "max_deliveries": "max_deliveries",
     "ordered": "ordered",
     "ephemeral": "ephemeral",
+    "abandon": "abandon_s",
 }
+"""The field of each option, in the order in which they are stored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,9 +101,9 @@ def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
     return ConsumerGroup(name, tuple(patterns), **values)
 
 
-def unnamed_settings(options: dict[str, Any]) -> tuple[str, ...]:
-    """The fields of a group for which the options of `new_group` give no value."""
-    return tuple(field for option, field in _FIELDS.items() if options.get(option) is None)
+def named_settings(options: dict[str, Any]) -> tuple[int, ...]:
+    """The positions in `ConsumerGroup.text`, from 1, of the options that have a value."""
+    return tuple(at for at, option in enumerate(_FIELDS, 1) if options.get(option) is not None)
 
 
 def read_group(name: str, text: bytes) -> ConsumerGroup | None:

@@ -48,6 +48,19 @@ def register_listeners(
     return Call("bus/register_listeners", shard, (action, worker, *version), int)
 
 
+def register_subscription(
+    shard: int,
+    consumer: str,
+    group: ConsumerGroup,
+    action: Literal["join", "renew", "leave"],
+    named: Sequence[int] = (),
+) -> Call[int]:
+    """The same for a subscription. named: the settings that it changes, from `named_settings`."""
+    version = hashlib.sha256(" ".join(group.patterns).encode()).hexdigest()[:12]
+    args = (action, consumer, group.name, version, group.text(), *named)
+    return Call("bus/register_listeners", shard, args, int)
+
+
 def get_listeners(shard: int, group: str) -> Call[list[list[RegisteredListener]]]:
     """The listeners of each version of a group that has a live member."""
     return Call("bus/get_listeners", shard, (group,), _read_versions)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 from uuid import uuid4
 
 from coordq.bus.consumer_group import ConsumerGroup
+from coordq.bus.listener_registry import register_subscription
 from coordq.bus.receive import ReceiveResult, Settlement, ack_and_receive
 from coordq.client.operations import bus
 from coordq.client.operations.operation import Operation
@@ -23,29 +23,32 @@ _log = logging.getLogger("coordq")
 class GroupMember:
     """Joins a group, receives from it, shows that it is alive, and leaves.
 
-    keep: the settings that an existing group keeps, as names of fields.
+    named: the settings that it changes in an existing group, from `named_settings`.
     """
 
     def __init__(
-        self, group: ConsumerGroup, consumer: str, shards: int, keep: Sequence[str]
+        self, group: ConsumerGroup, consumer: str, shards: int, named: Sequence[int]
     ) -> None:
         self.group = group
         """After `join`, the group as Redis knows it."""
         self.consumer = consumer
         self.shards = shards
         self._asked = group
-        self._keep = keep
+        self._named = named
+        self._adds_patterns = bool(group.patterns) and not group.ephemeral
         self._owns_group = group.ephemeral
         self._joined: set[int] = set()
 
     def join(self) -> Operation[None]:
         """Creates the group, or changes what the subscription names."""
         asked = self._asked
-        with suppress(GroupNotFound):
-            known = (yield from bus.group(1, asked.name)).group
-            kept = {field: getattr(known, field) for field in self._keep}
-            self.group = replace(asked, **kept) if asked.patterns else known
-        yield from bus.add_group(self.shards, self.group, only_new=not asked.patterns)
+        if self._adds_patterns:
+            for shard in range(self.shards):
+                yield register_subscription(shard, self.consumer, asked, "join", self._named)
+        else:
+            yield from bus.add_group(self.shards, asked, only_new=True)
+        if not self._owns_group:
+            self.group = (yield from bus.group(1, asked.name)).group
 
     def receive(
         self, shard: int, limit: int, settled: Sequence[Settlement] = ()
@@ -71,6 +74,8 @@ class GroupMember:
         """Shows that the consumer is alive, and wakes another one if messages wait."""
         for shard in range(self.shards):
             yield from self.receive(shard, 0)
+            if self._adds_patterns:
+                yield register_subscription(shard, self.consumer, self._asked, "renew")
 
     def leave(self) -> Operation[None]:
         """Gives back all that the consumer holds, also after a lost reply. Its own group ends."""
@@ -78,6 +83,8 @@ class GroupMember:
         self._joined.clear()
         for shard in range(self.shards):
             yield self._call(shard, 0, ())
+            if self._adds_patterns:
+                yield register_subscription(shard, self.consumer, self._asked, "leave")
         if owned:
             with suppress(GroupNotFound):
                 yield from bus.delete_group(self.shards, self.group.name)

@@ -11,6 +11,6 @@ Returns  {text, ...}: settings and listeners of each version, see lib/group_vers
 --- @include lib/group_versions
 local texts = {}
 for _, version in ipairs(read_versions(ARGV[1])) do
-  if version.live then texts[#texts + 1] = version.text end
+  if has_listeners(version.text) and version.live then texts[#texts + 1] = version.text end
 end
 return texts

@@ -8,12 +8,16 @@ ARGV[2]  worker    its name
 ARGV[3]  group     its name
 ARGV[4]  version   a hash of the text
 ARGV[5]  text      settings and listeners, see lib/group_versions
+ARGV[6...]         for a subscription that joins: the positions of the settings that it names, from 1
 
 Returns  1
 
 The group gets the patterns of all versions, and the largest of their settings. A version is removed 30 s after its last
 renewal, or 5 s after its last worker has left: by a worker that has renewed in time itself, so that an outage of Redis
 removes nothing. A worker that joins after all others have left replaces their versions at once.
+
+A subscription is a member without listeners. It adds patterns, changes only the settings that it names, and does not
+bring a deleted group back by a renewal.
 ]]
 -- first, as Redis allows it at maxmemory: a full Redis needs workers that drain it
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
@@ -24,6 +28,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 local LEASE_MS, RESTART_MS, KEEP_MS, PAGE = 30000, 5000, 86400000, 100
 local action, worker, group = ARGV[1], ARGV[2], ARGV[3]
 local versions_key, members = KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARGV[4])
+local is_subscription = not has_listeners(ARGV[5])
 
 local function add_member(name, for_ms)
   redis.call('ZADD', members, string.format('%.0f', now + for_ms), name)
@@ -50,6 +55,15 @@ local function remove_ended()
   return texts, removed
 end
 
+-- Sets all numbers but the last, which follows from the patterns, to those of the group or those that are named.
+local function keep_settings(numbers)
+  local FORM = '^(%d+) (%d+) (%d) (%d) (%d+) '
+  local own = { string.match(ARGV[5], FORM) }
+  local kept = { string.match(redis.call('HGET', KEYS[1] .. 'bus:groups', group) or '', FORM) }
+  for at = 6, #ARGV do kept[tonumber(ARGV[at])] = false end
+  for at = 1, #own do numbers[at] = tonumber(kept[at] or own[at]) end
+end
+
 -- Returns the settings that suit all versions, and whether they include events.
 local function merge(texts)
   local numbers, patterns, seen = { 0, 0, 0, 0, 0, 0 }, {}, {}
@@ -59,12 +73,13 @@ local function merge(texts)
     for word in string.gmatch(parse_group_settings(line) and line or '', '[^ ]+') do
       at = at + 1
       if at <= #numbers then
-        numbers[at] = math.max(numbers[at], tonumber(word) or 0)
+        if at == #numbers or has_listeners(text) then numbers[at] = math.max(numbers[at], tonumber(word) or 0) end
       elseif not seen[word] then
         seen[word], patterns[#patterns + 1] = true, ' ' .. word
       end
     end
   end
+  if is_subscription then keep_settings(numbers) end
   return string.format('%.0f %.0f %.0f %.0f %.0f %.0f', unpack(numbers)) .. table.concat(patterns), numbers[6] == 1
 end
 
@@ -82,6 +97,7 @@ if action == 'leave' then
   if redis.call('ZREM', members, worker) == 1 then add_member(LEFT, RESTART_MS) end
   return 1
 end
+if is_subscription and action == 'renew' and not get_group_settings(group) then return 1 end
 local texts, removed = remove_ended()
 add_member(worker, LEASE_MS)
 local added = redis.call('HSET', versions_key, ARGV[4], ARGV[5]) == 1

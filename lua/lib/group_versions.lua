@@ -1,12 +1,17 @@
 --[[
 lib/group_versions: reads which versions of the code the workers of a consumer group run.
 
-HASH bus:group-versions:<group>: version -> its settings (see lib/group), a newline, its listeners as JSON
+HASH bus:group-versions:<group>: version -> its settings (see lib/group), a newline, its listeners as JSON; for a
+  subscription only the settings
 ZSET bus:group-members:<group>|<version>: worker -> until when it counts as live, in milliseconds. The member - stands
   for those that have just left, and may be restarting.
 Both expire a day after the last renewal.
 ]]
 local LEFT = '-'
+
+local function has_listeners(text)
+  return string.find(text, '\n', 1, true) ~= nil
+end
 
 local function members_key(group, version)
   return KEYS[1] .. 'bus:group-members:' .. group .. '|' .. version

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from coordq.blocking_waits import waiting
 from coordq.bus.channel import BROADCAST, mailbox
 from coordq.bus.channel_capacity import ChannelCapacity
-from coordq.bus.consumer_group import ConsumerGroup, unnamed_settings
+from coordq.bus.consumer_group import ConsumerGroup, named_settings
 from coordq.bus.delivery_report import DeliveryReport
 from coordq.bus.message import OutgoingMessage
 from coordq.bus.queries import ChannelView, GroupView
@@ -310,7 +310,8 @@ class BusAPI(APIBase):
         """Receives what is published from now on to topics that match, such as `orders.*`.
 
         patterns: `*` stands for one word, `**` at the end for any number. `@<agent>` is the mailbox
-            of an agent. Without patterns an existing group stays as it is.
+            of an agent. Without patterns an existing group stays as it is. A group has the
+            patterns of all its live consumers.
         group: the consumers of a group share its messages. Default: a group of its own, which
             receives all messages and ends with the subscription. An existing group keeps the
             settings that are not given; the defaults below are those of a new one.
@@ -345,7 +346,7 @@ class BusAPI(APIBase):
             order, causal_timeout, causal_buffer_size, causal, ordered=ordered
         )
         name = new_consumer_name() if consumer is None else arguments.claimant(consumer)
-        member = GroupMember(made, name, self._shards, unnamed_settings(settings))
+        member = GroupMember(made, name, self._shards, named_settings(settings))
         subscription = Subscription(
             self._engine,
             PrefetchBuffer(member, prefetch)

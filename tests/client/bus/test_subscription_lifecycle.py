@@ -27,6 +27,15 @@ def test_a_consumer_changes_only_the_settings_that_it_names(client: Client) -> N
     assert client.bus.group("g").group == replace(group, max_deliveries=1)
 
 
+def test_a_group_has_the_patterns_of_all_its_live_consumers(sharded_url: str) -> None:
+    """An old version that restarts takes no topic away from a new one."""
+    with connect(sharded_url) as client:
+        with client.bus.subscribe("a", "b.*", group="g"), client.bus.subscribe("a", group="g"):
+            assert {client.bus.publish(f"b.x{n}", n).receivers for n in range(12)} == {1}
+
+        assert client.bus.subscribe("c", group="g").group.patterns == ("c",)
+
+
 def test_a_busy_consumer_stays_alive(client: Client) -> None:
     """Without heartbeats a long handler would lose its message, and a nameless group."""
     with client.bus.subscribe("t.*", group="g", consumer="me") as messages:
