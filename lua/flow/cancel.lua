@@ -14,7 +14,8 @@ Returns  {"more", offset}  the call should be repeated with that offset
          {"missing"}
 
 From the first call on nothing is added to the flow, and it will end as cancelled, unless its callbacks have started.
-Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one.
+Tasks are looked at in the flow's order, so those that one page releases are cancelled by a later one. If the next call does not come within a second, the
+due member f<flow> continues.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -25,6 +26,7 @@ Tasks are looked at in the flow's order, so those that one page releases are can
 --- @include lib/finalize_task
 --- @include lib/promote
 --- @include lib/cancel
+local CALLER_MS = 1000
 local flow, offset, limit = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local key = KEYS[1] .. 'flow:' .. flow
 -- first, as Redis allows it at maxmemory: a full Redis must be able to shrink
@@ -38,18 +40,9 @@ end
 if not facts[2] then
   redis.call('HSET', key, 'cancel', now, 'state', 'running', 'name', facts[3] or '-')
 end
-local ids = redis.call('LRANGE', key .. ':ids', offset, offset + limit - 1)
-local keys = {}
-for i, id in ipairs(ids) do keys[i] = KEYS[1] .. 't:' .. id end
-for i, text in ipairs(#ids > 0 and redis.call('MGET', unpack(keys)) or {}) do
-  local task = text and parse_record(text)
-  if task and not string.find('sfc', task.state, 1, true) then
-    task.id = ids[i]
-    cancel_task(task, ARGV[4])
-  end
-end
+local more = get_flows().cancel_page(flow, offset, limit, ARGV[4], CALLER_MS)
 flush_changes()
-if #ids == limit then return { 'more', offset + #ids } end
+if more then return { 'more', offset + limit } end
 local left = tonumber(redis.call('HGET', key, 'left') or 0) or 0
 if left == 0 then get_flows().end_flow(flow) end
 write_events()

@@ -11,6 +11,7 @@ Members of ZSET due, scored in milliseconds:
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
   r<flow>   a flow goes on after the requeue of a step, see lib/retry_flow
+  f<flow>   the cancel of a flow goes on, see flow/cancel
   s<id>     tasks that it spawned or needed are cancelled or released, or it expires, see lib/retention
 
 Every claim handles up to 100 of them, and the supervisor does the same when nobody claims. Returns when the
@@ -82,7 +83,7 @@ local function run_due()
 
   local members = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, PROMOTE_MAX)
   redis.call('ZREM', KEYS[1] .. 'due', unpack(members))
-  local keys = {}
+  local keys, cancelled = {}, {}
   for i, member in ipairs(members) do keys[i] = KEYS[1] .. 't:' .. string.sub(member, -22) end
   local seen, resumed, retried = {}, nil, {}
   for i, text in ipairs(redis.call('MGET', unpack(keys))) do
@@ -98,6 +99,8 @@ local function run_due()
       cancel_unneeded(id, function(other_id) seen[other_id] = true end)
     elseif kind == 'r' then
       retried[#retried + 1] = id
+    elseif kind == 'f' then
+      cancelled[#cancelled + 1] = id
     elseif kind == 's' then
       get_retention().review(id)
     elseif kind == 'e' then
@@ -113,6 +116,7 @@ local function run_due()
       add_unreadable_dead_letter(id)
     end
   end
+  if #cancelled > 0 then get_flows().continue_cancels(cancelled) end
   if resumed then get_flows().propagate(resumed) end
   propagate_completions()
   for _, flow in ipairs(retried) do get_flows().continue_retry(flow) end

@@ -333,6 +333,33 @@ local function make_flows()
     return parent
   end
 
+  -- Cancels a page of the tasks of a flow. Returns whether there may be more: then f<flow> is due after pause_ms.
+  function flows.cancel_page(flow, offset, limit, reason, pause_ms)
+    local key = KEYS[1] .. 'flow:' .. flow
+    local ids = redis.call('LRANGE', key .. ':ids', offset, offset + limit - 1)
+    for _, id in ipairs(ids) do
+      local task = load_record(id)
+      if task and not string.find('sfc', task.state, 1, true) then cancel_task(task, reason) end
+    end
+    if #ids < limit then
+      redis.call('HDEL', key, 'cancel_at', 'cancel_reason')
+      redis.call('ZREM', KEYS[1] .. 'due', 'f' .. flow)
+      return false
+    end
+    redis.call('HSET', key, 'cancel_at', offset + limit, 'cancel_reason', reason)
+    redis.call('ZADD', KEYS[1] .. 'due', now + pause_ms, 'f' .. flow)
+    return true
+  end
+
+  -- The due members f<flow> were reached: the callers of flow/cancel have stopped half-way.
+  function flows.continue_cancels(ids)
+    for _, flow in ipairs(ids) do
+      local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. flow, 'cancel', 'cancel_at', 'cancel_reason')
+      local offset = facts[1] and tonumber(facts[2] or '')
+      if offset then flows.cancel_page(flow, offset, math.ceil(300 / #ids), facts[3] or '', 0) end
+    end
+  end
+
   -- The first tasks of a flow are children of the flow itself.
   function flows.start(flow)
     flows.propagate({ { id = flow, ended = 's', flow = flow, edges_done = 0 } })

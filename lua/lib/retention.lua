@@ -10,7 +10,8 @@ waited for as long as it can run again, because each run asks for them again.
                        positions in needs:<id>
 
 Flags of a record: r needed-by:<id> exists; d it has spawned or waited for tasks; p it was purged, and is deleted as
-soon as it is not needed; c it was cancelled with the task that spawned it.
+soon as it is not needed; c it was cancelled with the task that spawned it; e it was purged or has expired, and has
+released what it needed: others may still read its outcome, but it cannot be requeued.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
 records in its hands any more: WORK_MAX tasks in a call, and the due member s<id> continues.
@@ -163,12 +164,13 @@ local function get_retention()
     return (tonumber(redis.pcall('LLEN', key('needs:', holder))) or 0) == 0
   end
 
-  -- Whether an ended task still needs others: it can be retried, or a cancel of its parent has to find them. That it is
-  -- needed itself does not count, or two tasks that have waited for each other would stay for ever.
+  -- Whether an ended task still needs others: it can be retried, or a cancel of its parent has to find them. Being needed
+  -- is not enough, or two tasks that have waited for each other would stay for ever.
   local function still_needs_others(task)
     if redis.pcall('ZCOUNT', key('needed-by:', task.id), 0, 0) == 1 then return true end
     if task.state == 's' then return false end
     if flow_state(task) then return true end
+    if redis.call('ZSCORE', KEYS[1] .. 'dead', task.id) and needed_by(task) then return true end -- a purge has kept it
     if has_flag(task, 'p') or task.state == 'c' and expires_at(task) <= now then return false end
     if task.state == 'c' then
       redis.call('ZADD', KEYS[1] .. 'due', string.format('%.0f', expires_at(task)), 's' .. task.id)
@@ -190,6 +192,7 @@ local function get_retention()
       redis.call('ZREM', KEYS[1] .. 'due', 's' .. id)
       if task.state == 's' then redis.call('UNLINK', key('spawned:', id)) end
       if still_needs_others(task) then return true end
+      if task.state ~= 's' then write_flag(task, 'e') end
       if not release_page(id) then return false end
     end
     if needed_by(task) then

@@ -75,6 +75,8 @@ for i = 2, #ARGV do
   local task = load_record(ARGV[i])
   if not task then
     results[i - 1] = redis.call('EXISTS', KEYS[1] .. 't:' .. ARGV[i]) == 1 and 'foreign' or 'missing'
+  elseif string.find(task.flags, 'e', 1, true) then -- only its outcome is left, see lib/retention
+    results[i - 1] = 'missing'
   elseif not (string.find(ARGV[1], task.state, 1, true) and string.find('dsfc', task.state, 1, true))
     or option(task, 'w') then
     results[i - 1] = task.state

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import pytest
 
-from coordq import Client, TaskState
+from coordq import Client, Flow, TaskState
+from coordq.errors import TaskFailed
 from tests.waiting import wait_until
 
 AGENTS = """
@@ -73,6 +74,19 @@ async def listen(ctx: Context) -> str:
 @agent.task
 async def instalments(ctx: Context, order: int) -> list[int]:
     return [await ctx.wait_signal(f"paid:{order}") for _ in range(2)]
+
+
+@agent.task
+async def order(ctx: Context, queue: str) -> None:
+    work = await ctx.spawn("pack", queue=queue)
+    await ctx.spawn("write_audit_log", queue=queue, detached=True)
+    await ctx.wait_for(work)
+
+
+@agent.task
+async def same_key_twice(ctx: Context) -> None:
+    await ctx.spawn(square, {"n": 1}, key="part")
+    await ctx.spawn(square, {"n": 2}, key="part")
 
 
 @agent.task
@@ -143,3 +157,30 @@ def test_signals_with_a_ttl_are_a_queue(client: Client) -> None:
 def test_sleep_suspends_the_task(client: Client) -> None:
     """`ctx.sleep` can last for months: it occupies no worker and uses no attempt."""
     assert client.tasks.run("nap", wait_timeout=60) == 1
+
+
+@pytest.mark.parametrize("what", ["task", "step", "flow"])
+def test_a_cancel_reaches_all_children_that_are_not_detached(client: Client, what: str) -> None:
+    """Nobody would read their results. `detached=True` is for work that counts by itself."""
+    queue = f"warehouse-{what}"  # no worker serves it
+    if what == "task":
+        client.tasks.enqueue("order", {"queue": queue})
+    else:
+        flow = Flow("shop")
+        flow.task("order", {"queue": queue})
+        client.flows.run(flow)
+    (order,) = wait_until(lambda: client.tasks.list(name="order", state="suspended"))
+
+    if what == "flow":
+        client.flows.cancel(order.spec.flow)
+    else:
+        client.tasks.cancel(order.id)
+
+    states = {task.name: task.state for task in client.tasks.list(queue=queue)}
+    assert states == {"pack": TaskState.CANCELLED, "write_audit_log": TaskState.READY}
+
+
+def test_a_key_names_one_child(client: Client) -> None:
+    """The same key with other arguments raises `SpawnKeyReused`, which is not retried."""
+    with pytest.raises(TaskFailed, match="spawn-key-reused"):
+        client.tasks.run("same_key_twice", wait_timeout=60)

@@ -11,6 +11,7 @@ from coordq.work.enqueue import enqueue
 from coordq.work.flow.plan import Edge
 from coordq.work.flow.store import add_dependent_task
 from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.promote import promote_due
 from coordq.work.spawn import as_spawn
 from tests.work.shard_client import ShardClient, task_request
 
@@ -32,6 +33,33 @@ def spawn_call(
     edges = [Edge(one) for one in after]
     call: Call[Any] = add_dependent_task(request, edges) if after else enqueue(request)
     return as_spawn(call, parent.key, child, request.id)
+
+
+def let_results_expire(shard: ShardClient) -> None:
+    """Act as if the result TTL of every succeeded or cancelled task had passed."""
+    for key in list(shard.keys_of_shard()):
+        record = key.startswith(shard.key("t:")) and shard.execute("GET", key)
+        if not record or record[:1] not in b"sc":
+            continue
+        if shard.execute("PTTL", key) > 0:
+            shard.execute("DEL", key)
+            continue
+        words = record.split(b" ", 5)
+        shard.execute("SET", key, b" ".join([*words[:4], b"1", words[5]]))
+        shard.execute("ZADD", shard.key("due"), "XX", 1, f"s{key[-22:]}")
+    run_due(shard)
+
+
+def run_due(shard: ShardClient) -> None:
+    """Do all that is due, as claims would."""
+    while shard.run(promote_due(shard.shard)).due_in_ms == 0:
+        pass
+
+
+def task_keys(shard: ShardClient) -> list[str]:
+    """The keys of records and of their links."""
+    kinds = tuple(map(shard.key, ("t:", "spawned:", "needs:", "needed-by:", "due")))
+    return [key for key in shard.keys_of_shard() if key.startswith(kinds)]
 
 
 def spawn(shard: ShardClient, parent: Claim, key: str = "child", **how: Any) -> str:

@@ -151,7 +151,7 @@ class Audit:
         for kind in ("line", "slot", "park"):
             yield from self._repair([(kind, rest) for rest in indexes.get(kind, ())])
         yield from self._check_flows(indexes.get("flow", ()))
-        for kind in ("payload", "saved", "need"):
+        for kind in ("payload", "saved", "need", "spawned", "needs"):
             for ids in chunks(indexes.get(kind, ())):
                 present = yield self._command("EXISTS", *(keys.task(self.root, one) for one in ids))
                 if present < len(ids):
