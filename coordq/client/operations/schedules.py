@@ -11,6 +11,7 @@ from coordq.client.operations.operation import Operation
 from coordq.engine.call import Call
 from coordq.errors import Conflict, InvalidSchedule, ScheduleNotFound, UnrecognizedData
 from coordq.fleet.election import get_leader
+from coordq.fleet.spawner_registry import list_spawners
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.work.enqueue import EnqueueResult
@@ -38,16 +39,21 @@ def get(shards: int, name: str) -> Operation[ScheduleView]:
     return (yield from _with_warnings(seen))[0]
 
 
+def has_scheduler() -> Operation[bool]:
+    """Returns whether somebody fires schedules: the leader, or else a spawner."""
+    return (yield get_leader()).leader is not None or bool((yield list_spawners()))
+
+
 def _with_warnings(page: SchedulePage) -> Operation[list[ScheduleView]]:
     """Returns the schedules of a page; active ones that do not fire say so."""
     if all(view.state != "active" for view in page.schedules):
         return list(page.schedules)
-    leader = (yield get_leader()).leader
+    is_served = yield from has_scheduler()
 
     def warning(view: ScheduleView) -> str:
         if view.state != "active":
             return ""
-        if leader is None:
+        if not is_served:
             return NO_SUPERVISOR
         if page.now_ms - (view.next_ms or 0) < OVERDUE_MS:
             return ""

@@ -45,7 +45,8 @@ def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
     if leader is None:
         message = (
             "none is running: tasks run, and workers take back expired claims; but schedules do "
-            "not run, and partitions are not detected. Run: coordq supervisor"
+            "not run, except under `coordq fleet up`, and partitions are not detected. "
+            "Run: coordq supervisor"
         )
         yield finding("supervisors", "info", message, leader=None, standby=[])
         return

@@ -212,6 +212,8 @@ class CommandHandler:
             one_by_one = rolling and not group.spec.exclusive
             work = self._restart_one_by_one if one_by_one else self._restart_all
             await self._run_exclusively(group, "restarting", work(group, say))
+        for group in self._chosen(name):
+            await group.store_schedules()
         return "restarted: " + (", ".join(group.name for group in groups) or "none has a worker")
 
     async def _restart_all(self, group: WorkerGroup, say: Say) -> None:

@@ -17,10 +17,12 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.fleet.spawner_registry import Facts, inbox_name
 from coordq.runtime.spawner.change_notifier import ChangeNotifier
 from coordq.runtime.spawner.commands import CommandHandler
+from coordq.runtime.spawner.due_work import DueWork
 from coordq.runtime.spawner.launch_spec import FleetSettings, LaunchSpec
 from coordq.runtime.spawner.managed_process import LATE_S
 from coordq.runtime.spawner.redis_gateway import RedisGateway
 from coordq.runtime.spawner.worker_group import WorkerGroup
+from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.runtime.worker import remote_commands
 from coordq.runtime.worker.shutdown import STOP_S, Shutdown, ShutdownStage
 
@@ -82,7 +84,11 @@ class Spawner:
         _log.info("started: pid %d, groups %s, Redis %s", os.getpid(), names, engine.address)
         for group in self._groups.values():
             group.resize(group.spec.size)
+            self._loops.start(group.store_schedules())
+        due_work = DueWork()
+        due_work.start(LeadershipTerm(engine, name=name, epoch=0))
         await self._changes.wait_until(self._is_finished)
+        await due_work.stop()
         return await self._close()
 
     def _on_failure(self, error: BaseException) -> None:

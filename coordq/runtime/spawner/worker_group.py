@@ -23,6 +23,7 @@ from coordq.runtime.spawner.change_notifier import ChangeNotifier
 from coordq.runtime.spawner.launch_spec import LaunchSpec
 from coordq.runtime.spawner.managed_process import ManagedProcess, ProcessPhase
 from coordq.runtime.spawner.redis_gateway import RedisGateway
+from coordq.runtime.spawner.schedule_loader import store_declared_schedules
 from coordq.runtime.worker.child_process import describe_exit
 from coordq.work.queue import NamespaceStats
 
@@ -252,6 +253,11 @@ class WorkerGroup:
             self._redis.record_event(self.name, "group-scaled", detail)
             self._large_since = None
             self.resize(size)
+
+    async def store_schedules(self) -> None:
+        """Store the declared schedules if it has scaled to zero, so that they can wake it."""
+        if self.spec.scaling_rule is not None and not self.wanted and not self.drained:
+            await store_declared_schedules(self.spec)
 
     def _load(self, stats: NamespaceStats) -> ScalingInput:
         ours = {process.worker for process in self.serving}

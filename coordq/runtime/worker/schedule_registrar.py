@@ -17,7 +17,6 @@ from coordq.client.operations.operation import Operation
 from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, CoordqError, InvalidInput, ScheduleNotFound
-from coordq.fleet.election import get_leader
 from coordq.runtime.redis_outages import RefusalBackoff, last_call
 from coordq.work.schedules.schedule import read_schedule
 
@@ -56,16 +55,19 @@ class ScheduleRegistrar:
                     await self._changed.wait()
             self._changed.clear()
             try:
-                await run_operation_async(self._engine, self._synchronize())
+                await self.store()
                 backoff.logged = False
             except CoordqError as error:
                 await backoff.pause("updating the schedules", error)
 
+    async def store(self) -> None:
+        """Stores what has changed. Raises the errors of the engine."""
+        await run_operation_async(self._engine, self._synchronize())
+
     async def flush(self) -> None:
         """Stores what a short-lived worker has not stored yet. Waits for a moment only."""
         if self._loaded[0] != self._stored[0]:
-            work = run_operation_async(self._engine, self._synchronize())
-            await last_call(work, "the schedules could not be stored", log=_log)
+            await last_call(self.store(), "the schedules could not be stored", log=_log)
 
     def _synchronize(self) -> Operation[None]:
         loaded, incarnation = self._loaded, self._incarnation()
@@ -76,7 +78,7 @@ class ScheduleRegistrar:
         elif incarnation != self._stored_incarnation:  # Redis may have lost its data
             yield from self._add(declared, may_replace=False)
         elif declared and not self._leader_checked:
-            if (yield get_leader()).leader is None:
+            if not (yield from schedules.has_scheduler()):
                 _log.warning("%s", schedules.NO_SUPERVISOR)
             self._leader_checked = True
         self._stored, self._stored_incarnation = loaded, incarnation

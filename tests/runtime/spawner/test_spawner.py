@@ -11,12 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from coordq import Agent, Backoff, Context
 from coordq.client.client import Client
+from coordq.testing import run_burst
 from tests.runtime.conftest import NewSpawner
 from tests.runtime.spawner_process import GROUP, SpawnerProcess, events
 from tests.runtime.worker_process import started
 from tests.servers import Server
 from tests.waiting import wait_until
+from tests.work.shard_client import ShardClient
 
 pytestmark = pytest.mark.live
 
@@ -265,3 +268,62 @@ def test_invalid_fleet_file_starts_nothing(tmp_path: Path, namespace: str) -> No
     assert done.returncode == 2
     assert "[groups.web] concurency is not known; did you mean 'concurrency'?" in done.stderr
     assert sys.executable not in done.stderr
+
+
+# -- groups that have scaled to zero, without a supervisor -----------------------------------------
+
+SLEEPING = "[groups.web]\ntargets = './later.py'\nqueues = ['default']\nmin = 0\nmax = 1\n"
+LATER = """
+from coordq import Agent
+
+agent = Agent("later")
+
+@agent.task({})
+async def job() -> str:
+    return "done"
+"""
+
+
+def test_a_declared_schedule_wakes_its_group(
+    new_spawner: NewSpawner, client: Client, tmp_path: Path
+) -> None:
+    """No worker has ever run that could store it, and no supervisor fires it."""
+    (tmp_path / "later.py").write_text(LATER.format("schedule='1s'"))
+    new_spawner(SLEEPING.replace("./", f"{tmp_path}/"))
+
+    wait_until(lambda: client.tasks.list(state="succeeded"), what="a run")
+    assert "No supervisor" not in client.schedules.get("job").warning
+
+
+def test_whatever_comes_due_counts_as_backlog(new_spawner: NewSpawner, client: Client) -> None:
+    """Groups grow for ready tasks, and without workers only the spawner makes them ready."""
+    agent, shard = Agent("later"), ShardClient(client.engine)
+
+    @agent.task(backoff=Backoff.fixed(3600, jitter="none"))
+    async def job(ctx: Context) -> None:
+        if ctx.queue == "retried":
+            raise ValueError
+        if ctx.queue == "sleeping":
+            await ctx.sleep(3600)
+        if ctx.queue == "waiting":
+            await ctx.wait_signal("never", timeout=3600)
+
+    queues = ["retried", "sleeping", "waiting", "delayed", "leased", "limited"]
+    for queue in queues[:3]:
+        client.tasks.enqueue("job", queue=queue)
+    run_burst(client, agent, queues=queues)
+    client.tasks.enqueue("job", queue="delayed", delay=3600)
+    client.tasks.enqueue("job", queue="leased")
+    shard.expire_leases(shard.claim_only(queues="leased"))
+    client.limits.set("api", rate=(1, 2), burst=1)
+    client.tasks.enqueue_many([("job", {})] * 3, queue="limited", limits=("api",))
+    shard.claim(3, queues="limited")
+    for member in shard.execute("ZRANGE", shard.key("due"), 0, -1):
+        shard.execute("ZADD", shard.key("due"), 1, member)
+
+    new_spawner(IDLE)
+
+    def with_backlog() -> set[str]:
+        return {one.name for one in client.stats().queues if one.oldest_ready_ms is not None}
+
+    wait_until(lambda: with_backlog() == set(queues), what="a ready task in each queue")

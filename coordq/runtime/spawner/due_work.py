@@ -1,0 +1,52 @@
+"""Handles what is due while no supervisor leads, so that groups without workers wake up for it."""
+
+from __future__ import annotations
+
+from typing import ClassVar, Final
+
+from coordq import clock
+from coordq.fleet.election import get_leader
+from coordq.runtime.supervisor.leader_service import ShardService
+from coordq.runtime.supervisor.reclaimer import LIMIT
+from coordq.runtime.supervisor.scheduler import Scheduler
+from coordq.runtime.supervisor.term import LeadershipTerm
+from coordq.work.heartbeat import reclaim_expired
+from coordq.work.promote import promote_due
+
+CHECK_S: Final = 1.0
+GRACE_S: Final = 3.0
+"""A shard that has not answered for so long was away. Its workers then get as long to send a
+heartbeat, before their leases are taken back."""
+
+
+class DueWork(ShardService):
+    """Promotes tasks, takes back expired claims and fires schedules.
+
+    It needs no election and writes without an epoch: these scripts are safe for many callers.
+    """
+
+    name: ClassVar[str] = "due-work"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._scheduler = Scheduler(leads=False)
+        self._answered_s: dict[int, tuple[float, float]] = {}
+        """By shard: since when it answers without a gap, and when it last did."""
+
+    async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
+        """Handles what is due on a shard; returns the seconds until the next check."""
+        if (await term.run(get_leader())).leader is not None:
+            return CHECK_S
+        due_in_ms = (await term.run(promote_due(shard))).due_in_ms
+        if self._reachable_for_s(shard) >= GRACE_S:
+            await term.run(reclaim_expired(shard, limit=LIMIT))
+        pause_s = await self._scheduler.run_on_shard(term, shard)
+        return 0.0 if due_in_ms == 0 else pause_s
+
+    def _reachable_for_s(self, shard: int) -> float:
+        now_s = clock.monotonic()
+        since_s, last_s = self._answered_s.get(shard, (now_s, now_s))
+        if now_s - last_s > GRACE_S:
+            since_s = now_s
+        self._answered_s[shard] = since_s, now_s
+        return now_s - since_s
