@@ -8,6 +8,7 @@ from threading import Lock
 from typing import Any, Final
 
 from coordq.clock import monotonic
+from coordq.fleet import own_changes
 from coordq.fleet.agents.directory import AWAY, AgentQuery, AgentView, Directory
 from coordq.fleet.agents.directory import STATES as ALL_STATES
 from coordq.fleet.semantic.agent_phrases import phrases
@@ -30,6 +31,8 @@ class RegistryRouter:
         self._lock = Lock()  # never held while an embedder is at work
         self._refreshing = Lock()
         self._updated_s = float("-inf")
+        self._read_s = float("-inf")
+        """When the agents of the current routes were read."""
         self._seen: object = None
         self._agents = True
         self._declared: Mapping[str, Route] = {}
@@ -71,9 +74,11 @@ class RegistryRouter:
         return isinstance(self.current.embedder, LexicalEmbedder)
 
     def should_refresh(self) -> bool:
-        """Returns whether to update the directory now. Only one caller at a time gets True."""
+        """Returns whether to update the directory now. If it is only old, one caller does."""
         with self._lock:
             now_s = monotonic()
+            if self._agents and own_changes.AGENTS.changed_since(self._read_s):
+                return True
             if not self._agents or now_s - self._updated_s < MAX_AGE_S:
                 return False
             if self._seen is not None:  # the first time, all callers wait for the agents
@@ -88,6 +93,7 @@ class RegistryRouter:
     def refresh(self) -> None:
         """Adds the agents that the directory knows now. Raises InvalidEmbedding."""
         with self._refreshing:
+            read_s = self.directory.read_s
             views = self.directory.find(AgentQuery(states=frozenset(ALL_STATES)))
             reachable = {view.name: view.version for view in views if _is_reachable(view)}
             with self._lock:
@@ -100,6 +106,7 @@ class RegistryRouter:
             with self._lock:
                 if router is self.current:  # else `configure` was called meanwhile
                     self._seen, self._updated_s = now, monotonic()
+                    self._read_s = read_s
 
 
 def _is_reachable(view: AgentView) -> bool:

@@ -164,7 +164,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
         return await self._run(breakers.set_thresholds(subject, None))
 
     async def open(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
-        """Opens a breaker until `reset`. All clients follow within a second of their next call."""
+        """Opens a breaker until `reset`. This process follows at once, others within a second."""
         return await self._run(breakers.force(subject, "open", by=by, reason=reason))
 
     async def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
@@ -221,10 +221,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
             if failed or (failed is not None and state.is_slow(took_s)):
                 outcome = "bad"
             report = state.take_report(token, outcome if token else "none")
-        reply = await self._report(state, report)
-        if reply is not None:
-            with self.cache.lock:
-                state.update(reply, monotonic())
+        await self._report(state, report)
 
     def needs_refresh(self, subject: str) -> bool:
         """Returns whether `refresh` is due before the next call."""
@@ -242,7 +239,6 @@ class AsyncBreakersAPI(AsyncAPIBase):
             if reply is None:
                 state.reply = None
                 return ""
-            state.update(reply, monotonic())
         return reply.token
 
     async def flush(self) -> None:
@@ -256,11 +252,16 @@ class AsyncBreakersAPI(AsyncAPIBase):
     async def _report(
         self, state: LocalBreakerState, report: CallReport, *, ask: bool = False
     ) -> BreakerReply | None:
-        """Returns None when Redis does not answer: calls must not fail because of that."""
+        """Caches the reply. Returns None when Redis does not answer: calls go on without it."""
+        began_s = monotonic()
         try:
             async with time_limit(REPORT_TIMEOUT_S):
-                return await self._engine.run(store.record_calls(state.subject, report, ask=ask))
+                reply = await self._engine.run(store.record_calls(state.subject, report, ask=ask))
         except (ReadOnly, RedisUnreachable, TimeoutError):
             with self.cache.lock:
                 state.mark_redis_unreachable(report, monotonic())
             return None
+        with self.cache.lock:
+            state.update(reply, monotonic())
+            state.asked_s = began_s
+        return reply

@@ -35,7 +35,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         reason: str = "",
         **options: Any,
     ) -> TopologyVersion:
-        """Sets the topology. All clients follow within a second of their next question.
+        """Sets the topology. This process follows at once, others within a second.
 
         kind: mesh, star, ring, tree, groups or graph; auto for one that the leading supervisor
             adapts to size and load; or a complete coordq.Topology.

@@ -13,6 +13,7 @@ from coordq.client.operations import agents as agents_operations
 from coordq.client.operations.operation import Operation
 from coordq.clock import monotonic
 from coordq.errors import AgentNotFound, InvalidOption
+from coordq.fleet import own_changes
 from coordq.fleet.agents.directory import AgentQuery, AgentView, Directory
 from coordq.fleet.agents.recommend import CLOSED, OPEN, Recommendation, recommend
 from coordq.fleet.balance.balancer import Balancer, BalancerCandidate
@@ -34,6 +35,7 @@ class BreakerSnapshot:
     def __init__(self) -> None:
         self.states: dict[str, str] = {}
         self._read_s: dict[str, float] = {}
+        self._cleared_s = float("-inf")
 
     def stale(self, chosen: Iterable[str]) -> list[str]:
         """Returns the agents whose state must be read.
@@ -41,6 +43,8 @@ class BreakerSnapshot:
         These are the chosen ones and all whose breaker was not closed.
         """
         now = monotonic()
+        if own_changes.BREAKERS.changed_since(self._cleared_s):
+            self._read_s, self._cleared_s = {}, now
         kept_off = [name for name, state in self.states.copy().items() if state != CLOSED]
         return [
             name
@@ -52,10 +56,10 @@ class BreakerSnapshot:
         """Reads the states of some agents' breakers."""
         from coordq.client.operations.breakers import states
 
-        names = list(agents)[:AGENTS_MAX]
+        names, began_s = list(agents)[:AGENTS_MAX], monotonic()
         found: Mapping[str, str] = yield from states([breaker_subject(n) for n in names])
-        now = monotonic()
-        if len(self._read_s) > 2 * AGENTS_MAX:
+        now = float("-inf") if own_changes.BREAKERS.changed_since(began_s) else monotonic()
+        if len(self.states) > 2 * AGENTS_MAX:
             self.states, self._read_s = {}, {}
         for name in names:
             self.states[name] = found.get(breaker_subject(name), CLOSED)
@@ -104,10 +108,11 @@ class CandidatePool:
 
     def pick(self) -> Operation[AgentView]:
         """Picks an agent. Raises AgentNotFound when there is none."""
-        if monotonic() - self._seen_s >= CACHED_S:
+        now_s = monotonic()
+        if now_s - self._seen_s >= CACHED_S or own_changes.AGENTS.changed_since(self._seen_s):
             yield from agents_operations.update_directory(self._directory)
             self._views = {view.name: view for view in self._directory.find_all(self._asked)}
-            self._seen_s = monotonic()
+            self._seen_s = now_s
         while True:
             views, states = self._views, self._breakers.states
             name = self.balancer.pick([_candidate(view, states) for view in views.values()])

@@ -8,6 +8,7 @@ from typing import Any, Final
 from coordq.client.operations.operation import Operation
 from coordq.clock import monotonic
 from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused
+from coordq.fleet import own_changes
 from coordq.fleet.agents import registry
 from coordq.fleet.agents.agent_profile import (
     TTL_S,
@@ -39,9 +40,11 @@ def update_directory(directory: Directory, *, afresh: bool = False) -> Operation
 
     afresh: also the heartbeats, however recent they are.
     """
-    live = afresh or directory.is_stale(monotonic())
+    began_s = monotonic()
+    is_changed = own_changes.AGENTS.changed_since(directory.read_s)
+    live = afresh or is_changed or directory.is_stale(began_s)
     news: RegistryDelta = yield registry.get_agents(directory.revision, live=live)
-    directory.apply(news, monotonic())
+    directory.apply(news, began_s)
 
 
 def get(directory: Directory, name: str) -> Operation[AgentView]:
@@ -121,9 +124,10 @@ def register(
     profile = make_profile(name, ttl=ttl, **given)
     _check_load("load", load)
     _check_version(expected_version)
-    done: UpdateResult = yield registry.register_agent(
-        name, profile, load=load, expected_version=expected_version
-    )
+    with own_changes.AGENTS.changing():
+        done: UpdateResult = yield registry.register_agent(
+            name, profile, load=load, expected_version=expected_version
+        )
     if done.status != "ok":
         raise _refusal(name, done, expected_version)
     return (yield from get(directory, name))
@@ -133,7 +137,8 @@ def heartbeat(name: str, load: float | None) -> Operation[float]:
     """Keeps an agent online. Returns for how many seconds. Raises AgentNotFound, Refused."""
     check_agent_name(name)
     _check_load("load", load)
-    kept_ms: int = yield registry.heartbeat_agent(name, load=load)
+    with own_changes.AGENTS.changing():
+        kept_ms: int = yield registry.heartbeat_agent(name, load=load)
     if kept_ms == 0:
         raise AgentNotFound(f"There is no agent {name!r}: register it first.", name=name)
     if kept_ms < 0:
@@ -159,7 +164,8 @@ def update(
             raise agent_not_found(directory, name)
         text = overrides_text(name, parse_json_object(record.overrides), given)
         expected = record.version if expected_version is None else expected_version
-        done: UpdateResult = yield registry.override_agent(name, text, version=expected, by=by)
+        with own_changes.AGENTS.changing():
+            done: UpdateResult = yield registry.override_agent(name, text, version=expected, by=by)
         if done.status == "ok":
             return (yield from get(directory, name))
         if done.status == "unknown" or expected_version is not None:
@@ -173,7 +179,8 @@ def unregister(name: str, *, forget: bool) -> Operation[bool]:
     Raises AgentNotFound, Refused.
     """
     check_agent_name(name)
-    done: UpdateResult = yield registry.unregister_agent(name, delete=forget)
+    with own_changes.AGENTS.changing():
+        done: UpdateResult = yield registry.unregister_agent(name, delete=forget)
     if done.status != "gone":
         raise _refusal(name, done, None)
     return done.number == 1
@@ -188,7 +195,8 @@ def set_stand_in(name: str, stand_in: str | None, *, by: str) -> Operation[None]
     check_name("operator", by)
     if stand_in is not None and check_agent_name(stand_in) == name:
         raise Refused(f"Agent {name!r} cannot stand in for itself.", name=name)
-    verdict: str = yield registry.set_stand_in(name, stand_in or "", set_by=by)
+    with own_changes.AGENTS.changing():
+        verdict: str = yield registry.set_stand_in(name, stand_in or "", set_by=by)
     if verdict in ("unknown", "nobody"):
         missing = name if verdict == "unknown" else stand_in
         raise AgentNotFound(f"There is no agent {missing!r}.", name=missing)

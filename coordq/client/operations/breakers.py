@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from coordq.client.operations.operation import Operation
 from coordq.errors import BreakerNotFound, BreakerOpen, BulkheadFull, InvalidBreaker
+from coordq.fleet import own_changes
 from coordq.fleet.breaker import store
 from coordq.fleet.breaker.bulkhead import check_limit
 from coordq.fleet.breaker.local_state import LocalBreakerState
@@ -137,7 +138,8 @@ def get(subject: str) -> Operation[BreakerView]:
 
 def set_thresholds(subject: str, given: dict[str, Any] | None) -> Operation[BreakerView]:
     """Gives a breaker its own thresholds, or with None the default ones."""
-    yield store.set_thresholds(subject, None if given is None else make_thresholds(**given))
+    with own_changes.BREAKERS.changing():
+        yield store.set_thresholds(subject, None if given is None else make_thresholds(**given))
     (view,) = yield store.get_breakers(subject)
     seen: BreakerView = view
     return seen
@@ -147,7 +149,8 @@ def force(subject: str, what: str, *, by: str, reason: str) -> Operation[Breaker
     """Opens or closes a breaker, or lets it follow its calls again."""
     if what == "reset":
         yield from get(subject)
-    yield store.override(subject, what, by=by, reason=reason)
+    with own_changes.BREAKERS.changing():
+        yield store.override(subject, what, by=by, reason=reason)
     (view,) = yield store.get_breakers(subject)
     seen: BreakerView = view
     return seen

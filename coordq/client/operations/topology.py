@@ -8,6 +8,7 @@ from typing import Any, Final
 from coordq.client.operations import agents
 from coordq.client.operations.operation import Operation
 from coordq.errors import InvalidOption, TopologyNotFound
+from coordq.fleet import own_changes
 from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.topology import store
 from coordq.fleet.topology.access import AccessView
@@ -25,23 +26,30 @@ MAX_AGE_S: Final = 1.0
 class TopologyCache:
     """The topology as a client knows it, and when its version was last compared."""
 
-    __slots__ = ("at_s", "view")
+    __slots__ = ("_known",)
 
     def __init__(self) -> None:
-        self.view = AccessView()
-        self.at_s = float("-inf")
+        self._known = AccessView(), float("-inf")
+
+    @property
+    def view(self) -> AccessView:
+        """The topology of the last comparison."""
+        return self._known[0]
 
     def fresh(self, now_s: float, max_age_s: float) -> bool:
         """Returns whether it need not be compared."""
-        return now_s - self.at_s < max_age_s
+        at_s = self._known[1]
+        return now_s - at_s < max_age_s and not own_changes.TOPOLOGY.changed_since(at_s)
 
     def compare(self, now_s: float) -> Operation[AccessView]:
         """Reads the version, and the topology only if there is a newer one."""
-        found = yield store.get_topology(self.view.version if self.at_s >= 0 else None)
+        view, at_s = self._known
+        found = yield store.get_topology(view.version if at_s >= 0 else None)
         if found is not None:
-            self.view = AccessView(found.version, found.topology)
-        self.at_s = now_s
-        return self.view
+            view = AccessView(found.version, found.topology)
+        if now_s >= self._known[1]:  # else a later comparison was faster
+            self._known = view, now_s
+        return view
 
 
 def available_agents(directory: Directory) -> Operation[list[str]]:
@@ -79,16 +87,18 @@ def put(
     """Sets a topology. Returns it as it is set now."""
     _check_arguments(expected_version, by, reason)
     topology = yield from _build(directory, kind, members, given)
-    yield store.set_topology(
-        check_topology(topology), expected_version=expected_version, by=by, reason=reason
-    )
+    with own_changes.TOPOLOGY.changing():
+        yield store.set_topology(
+            check_topology(topology), expected_version=expected_version, by=by, reason=reason
+        )
     return (yield from get())
 
 
 def clear(*, expected_version: int | None, by: str, reason: str) -> Operation[TopologyVersion]:
     """Removes the topology."""
     _check_arguments(expected_version, by, reason)
-    yield store.set_topology(None, expected_version=expected_version, by=by, reason=reason)
+    with own_changes.TOPOLOGY.changing():
+        yield store.set_topology(None, expected_version=expected_version, by=by, reason=reason)
     return (yield from get())
 
 
@@ -139,7 +149,8 @@ def restore(version: int, *, expected_version: int | None, by: str) -> Operation
     why = f"version {version} again"
     if old.topology is None:
         return (yield from clear(expected_version=expected_version, by=by, reason=why))
-    yield store.set_topology(
-        check_topology(old.topology), expected_version=expected_version, by=by, reason=why
-    )
+    with own_changes.TOPOLOGY.changing():
+        yield store.set_topology(
+            check_topology(old.topology), expected_version=expected_version, by=by, reason=why
+        )
     return (yield from get())

@@ -165,7 +165,7 @@ class BreakersAPI(APIBase):
         return self._run(breakers.set_thresholds(subject, None))
 
     def open(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
-        """Opens a breaker until `reset`. All clients follow within a second of their next call."""
+        """Opens a breaker until `reset`. This process follows at once, others within a second."""
         return self._run(breakers.force(subject, "open", by=by, reason=reason))
 
     def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
@@ -222,10 +222,7 @@ class BreakersAPI(APIBase):
             if failed or (failed is not None and state.is_slow(took_s)):
                 outcome = "bad"
             report = state.take_report(token, outcome if token else "none")
-        reply = self._report(state, report)
-        if reply is not None:
-            with self.cache.lock:
-                state.update(reply, monotonic())
+        self._report(state, report)
 
     def needs_refresh(self, subject: str) -> bool:
         """Returns whether `refresh` is due before the next call."""
@@ -243,7 +240,6 @@ class BreakersAPI(APIBase):
             if reply is None:
                 state.reply = None
                 return ""
-            state.update(reply, monotonic())
         return reply.token
 
     def flush(self) -> None:
@@ -257,11 +253,16 @@ class BreakersAPI(APIBase):
     def _report(
         self, state: LocalBreakerState, report: CallReport, *, ask: bool = False
     ) -> BreakerReply | None:
-        """Returns None when Redis does not answer: calls must not fail because of that."""
+        """Caches the reply. Returns None when Redis does not answer: calls go on without it."""
+        began_s = monotonic()
         try:
             with time_limit(REPORT_TIMEOUT_S):
-                return self._engine.run(store.record_calls(state.subject, report, ask=ask))
+                reply = self._engine.run(store.record_calls(state.subject, report, ask=ask))
         except (ReadOnly, RedisUnreachable, TimeoutError):
             with self.cache.lock:
                 state.mark_redis_unreachable(report, monotonic())
             return None
+        with self.cache.lock:
+            state.update(reply, monotonic())
+            state.asked_s = began_s
+        return reply

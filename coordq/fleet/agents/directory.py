@@ -203,6 +203,11 @@ class Directory:
         """The last change of the registry that is included."""
         return self._snapshot.revision
 
+    @property
+    def read_s(self) -> float:
+        """When the last read of heartbeats and worker infos began, by a monotonic clock."""
+        return self._live_since_s
+
     def is_stale(self, now_s: float) -> bool:
         """Whether the infos of workers should be read again; now_s: a monotonic clock."""
         return now_s - self._live_since_s >= MAX_AGE_S

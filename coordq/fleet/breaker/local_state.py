@@ -13,6 +13,7 @@ from typing import Final
 
 from coordq.durations import format_duration
 from coordq.errors import BreakerOpen
+from coordq.fleet import own_changes
 from coordq.fleet.breaker.store import AMOUNT_MAX, BreakerReply, CallReport
 
 TRUST_S: Final = 1.0
@@ -34,6 +35,8 @@ class LocalBreakerState:
     subject: str
     reply: BreakerReply | None = None
     updated_s: float = float("-inf")
+    asked_s: float = float("inf")
+    """When the last call began that Redis has answered."""
     check_again_s: float = float("-inf")
     """When a breaker that is not closed should be checked again."""
     redis_retry_s: float = float("-inf")
@@ -53,9 +56,13 @@ class LocalBreakerState:
         raise self.reject(self.check_again_s - now_s)
 
     def is_stale(self, now_s: float) -> bool:
-        """Whether the last reply is outdated. Only one caller gets True, and has to ask Redis."""
+        """Whether the last reply is outdated. The caller then has to ask Redis.
+
+        Only one caller gets True, unless this process has changed a breaker since.
+        """
         answer = self.reply
-        stale = now_s - self.updated_s >= TRUST_S and now_s >= self.redis_retry_s
+        old = now_s - self.updated_s >= TRUST_S or own_changes.BREAKERS.changed_since(self.asked_s)
+        stale = old and now_s >= self.redis_retry_s
         if answer is not None and not answer.closed:
             # a probe was granted to one caller; the next caller needs its own
             stale = stale or bool(answer.token) or now_s >= self.check_again_s

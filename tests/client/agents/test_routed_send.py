@@ -11,6 +11,7 @@ from coordq import Client
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.client import registry_router
 from coordq.errors import ChannelFull, CoordqError, NoRoute, TopologyDenied
+from coordq.fleet.agents.registry import unregister_agent
 from tests.client.bus.mailbox_helpers import receive_bodies
 
 pytestmark = pytest.mark.live
@@ -253,7 +254,7 @@ def test_an_agent_that_was_just_deleted_is_skipped(
     fleet.bus.route(CHARGE, 1)
     monkeypatch.setattr(registry_router, "MAX_AGE_S", 3600.0)
     with coordq.connect(url) as other:
-        other.agents.unregister("ann", forget=True)
+        other.engine.run(unregister_agent("ann", delete=True))  # as another process
         other.bus.delete_group("@ann")
 
     routed = fleet.bus.route(CHARGE, 2)

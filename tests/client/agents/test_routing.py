@@ -14,6 +14,8 @@ import coordq
 from coordq import Client
 from coordq.client import registry_router
 from coordq.errors import InvalidArguments, InvalidRoutes, RedisUnreachable
+from coordq.fleet.agents.agent_profile import make_profile
+from coordq.fleet.agents.registry import register_agent
 from coordq.fleet.semantic.cache import RouteCacheOptions
 from coordq.similarity.lexical import LexicalEmbedder
 
@@ -88,7 +90,8 @@ def test_the_index_is_refreshed_at_intervals(
     monkeypatch.setattr(registry_router, "MAX_AGE_S", 3600.0)
     client.agents.register("ann", interests="refunds of invoices")
     assert client.routing.route("a refund").route == "ann"
-    client.agents.register("zoe", interests="songs to sing")
+    profile = make_profile("zoe", ttl=60, interests="songs to sing")
+    client.engine.run(register_agent("zoe", profile))  # as another process
 
     assert client.routing.route("sing songs").route is None
     monkeypatch.setattr(registry_router, "MAX_AGE_S", 0.0)

@@ -13,6 +13,8 @@ import coordq
 from coordq import Topology
 from coordq.client.client import Client
 from coordq.errors import Conflict, InvalidOption, InvalidTopology, TopologyNotFound
+from coordq.fleet.topology.factory import make_topology
+from coordq.fleet.topology.store import set_topology
 from tests.waiting import wait_until
 
 
@@ -23,15 +25,15 @@ def other(client: Client, redis_url: str) -> Iterator[Client]:
         yield other
 
 
-def test_other_clients_see_a_change_after_max_age(client: Client, other: Client) -> None:
+def test_other_processes_see_a_change_after_max_age(client: Client, other: Client) -> None:
     """A view is cached, and its version is checked when it is too old."""
     assert client.topology.can_send("b", "c")
-    other.topology.set("star", ["a", "b", "c"])
+    other.engine.run(set_topology(make_topology("star", ["a", "b", "c"]), by="other-process"))
 
     assert client.topology.view(max_age=60).version == 0
     assert client.topology.view(max_age=0).version == 1
 
-    other.topology.set("mesh", ["a", "b", "c"])
+    other.engine.run(set_topology(make_topology("mesh", ["a", "b", "c"]), by="other-process"))
     wait_until(lambda: bool(client.topology.can_send("b", "c")), within=20)
 
 
