@@ -1,7 +1,8 @@
 """Reads files that anybody may have written, in bounded time and memory.
 
 No other module imports a parser of YAML or TOML. YAML is restricted to what JSON can express:
-aliases and tags are errors; dates, `on`, `yes` and `no` are text.
+aliases and tags are errors; dates, `on`, `yes` and `no` are text. Numbers are those of YAML 1.2,
+except that digits with a leading zero are text. Keys are always text.
 
 Every error is a ValueError whose message can follow the name of the file.
 """
@@ -9,9 +10,10 @@ Every error is a ValueError whose message can follow the name of the file.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any, Final, NoReturn
 
@@ -61,8 +63,39 @@ def read_lines(file: IO[bytes]) -> Iterator[bytes]:
         yield line
 
 
+class Unquoted(str):
+    """Text in YAML that can also be read as a number or truth value, such as `1.10`."""
+
+    __slots__ = ("value",)
+    value: float
+
+
+def as_value(data: Any) -> Any:
+    """`data` with each `Unquoted` in it as a number or truth value."""
+    if isinstance(data, dict):
+        return {key: as_value(one) for key, one in data.items()}
+    if isinstance(data, list):
+        return [as_value(one) for one in data]
+    return data.value if isinstance(data, Unquoted) else data
+
+
+def as_text(data: Any, *, except_keys: Container[str] = ()) -> Any:
+    """`data` with each `Unquoted` in it as text, but not below these keys."""
+    if isinstance(data, dict):
+        return {
+            key: as_value(one) if key in except_keys else as_text(one, except_keys=except_keys)
+            for key, one in data.items()
+        }
+    if isinstance(data, list):
+        return [as_text(one, except_keys=except_keys) for one in data]
+    return str(data) if isinstance(data, Unquoted) else data
+
+
 def parse(text: str, suffix: str) -> Any:
-    """Parse JSON for the suffix `.json`, TOML for `.toml`, and else YAML. Raises ValueError."""
+    """Parse JSON for the suffix `.json`, TOML for `.toml`, and else YAML. Raises ValueError.
+
+    Numbers and truth values of YAML are `Unquoted`: the caller knows where it wants text.
+    """
     parser = {".json": _parse_json, ".toml": _parse_toml}.get(suffix.lower(), _parse_yaml)
     try:
         data = parser(text)
@@ -151,12 +184,21 @@ def _parse_toml(text: str) -> Any:
 
 _TAG: Final = "tag:yaml.org,2002:"
 _DIRECTIVES_MAX: Final = 1000
-_WORDS: Final = {
-    **dict.fromkeys(("", "~", "null", "Null", "NULL")),
+_NULLS: Final = frozenset({"", "~", "null", "Null", "NULL"})
+_WORDS: Final[dict[str, float]] = {
     **dict.fromkeys(("true", "True", "TRUE"), True),
     **dict.fromkeys(("false", "False", "FALSE"), False),
+    **dict.fromkeys((".nan", ".NaN", ".NAN"), math.nan),
+    **{
+        f"{sign}.{inf}": float(sign + inf)
+        for sign in ("", "+", "-")
+        for inf in ("inf", "Inf", "INF")
+    },
 }
-_MAYBE_NUMBER: Final = re.compile(r"[-+.0-9][-+.:_0-9a-fA-FxinIN]*\Z")
+_NUMBER: Final = re.compile(
+    r"(?![-+]?0[0-9])(?:(?P<whole>[-+]?[0-9]++|0o[0-7]++|0x[0-9a-fA-F]++)"
+    r"|[-+]?(?:\.[0-9]++|[0-9]++(?:\.[0-9]*+)?)(?:[eE][-+]?[0-9]++)?)"
+)
 
 
 def _parse_yaml(text: str) -> Any:
@@ -217,7 +259,9 @@ class _YAMLReader:
         for event in self._until(self._yaml.MappingEndEvent):
             key = self._value(event, depth)
             self._values -= 1  # a key does not count
-            if not isinstance(key, str):
+            if isinstance(event, self._yaml.ScalarEvent):
+                key = event.value
+            else:
                 _refuse(event, f"the key {key!r:.100} is not text: put it in quotes")
             if key in found:
                 _refuse(event, f"{key!r:.100} is there twice")
@@ -228,14 +272,18 @@ class _YAMLReader:
         text = event.value
         if event.style or event.tag:
             return text
-        if not _MAYBE_NUMBER.match(text):
-            return _WORDS.get(text, text)
-        if len(text) > DIGITS_MAX:  # 1:1:1 is a number to the base 60, and takes quadratic time
-            _refuse(event, _TOO_LONG)
-        tag = self._loader.resolve(self._yaml.ScalarNode, text, event.implicit)
-        if tag not in {_TAG + "int", _TAG + "float"}:
-            return text
-        return self._loader.yaml_constructors[tag](self._loader, self._yaml.ScalarNode(tag, text))
+        value = _WORDS.get(text)
+        if number := _NUMBER.fullmatch(text):
+            if len(text) > DIGITS_MAX:
+                _refuse(event, _TOO_LONG)
+            value = int(text, 0) if number["whole"] else float(text)
+            if math.isinf(value):  # such as the commit 12e4567
+                return text
+        if value is None:
+            return None if text in _NULLS else text
+        found = Unquoted(text)
+        found.value = value
+        return found
 
 
 def _refuse(event: Any, why: str) -> NoReturn:

@@ -31,7 +31,7 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     "a key twice": (["enqueue", "e", "a=1", "a=2"], 2, "invalid-arguments", "given twice"),
     "forced JSON that is none": (["enqueue", "e", "a:={"], 2, "invalid-arguments", "JSON"),
     "forced NaN": (["enqueue", "e", "a:=NaN"], 2, "invalid-arguments", "NaN"),
-    "a number out of range": (["enqueue", "e", "a=1e999"], 2, "invalid-arguments", "JSON"),
+    "a number out of range": (["enqueue", "e", "a:=1e999"], 2, "invalid-arguments", "JSON"),
     "an integer of 5,000 digits": (
         ["enqueue", "e", "a:=" + "9" * 5000],
         2,

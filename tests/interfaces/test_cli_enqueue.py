@@ -26,7 +26,9 @@ Stored = Callable[[], dict[bytes, bytes]]
     [
         ("hi", "hi"),
         ("3", 3),
-        ("-1.5e3", -1500.0),
+        ("-1.5", -1.5),
+        ("0.00001", 1e-5),
+        ("-1.5e3", "-1.5e3"),
         ("true", True),
         ("null", None),
         ("nope", "nope"),

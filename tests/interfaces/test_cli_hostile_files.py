@@ -18,7 +18,7 @@ FILES = {
     "brackets.yaml": ("[\n" * 500_000, "levels deep"),
     "blocks.yaml": ("- " * 500_000, "levels deep"),
     "keys.yaml": ("? " * 500_000, "levels deep"),
-    "base60.yaml": ("a: 1" + ":1" * 500_000, "digits"),
+    "base60.yaml": ("a: 1" + ":1" * 500_000 + "\na: 1", "twice"),
     "tag.yaml": ("a: !!timestamp x", "the tag"),
     "directives.yaml": ("".join(f"%TAG !{n}! x\n" for n in range(2000)), "tags"),
     "two.yaml": ("a: 1\n---\na: 2", "second document"),
@@ -114,7 +114,7 @@ def test_plain_yaml_is_read_as_by_pyyaml(monkeypatch: pytest.MonkeyPatch, parser
         monkeypatch.delattr(yaml, "CSafeLoader", raising=False)
     text = "---\na: [1, -2.5e+3, .inf, 0x1f, '1', !!str 2, 1.2.3, ~, true, '', {}]\nb:\nc: |-\n 1"
 
-    assert data_file.parse(text, ".yaml") == yaml.safe_load(text)
+    assert data_file.as_value(data_file.parse(text, ".yaml")) == yaml.safe_load(text)
 
 
 def test_there_is_no_other_reader() -> None:

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordq.config_file import unknown_key
-from coordq.data_file import parse, read_text
+from coordq.data_file import as_text, parse, read_text
 from coordq.errors import CoordqError, InvalidRoutes
 from coordq.fleet.semantic.routes import Route, check_threshold, checked
 from coordq.names import check_name
@@ -72,7 +72,7 @@ def file_of(data: Mapping[str, Any], path: Path, also: Iterable[str] = ()) -> Ro
 def read_table(path: Path) -> dict[str, Any]:
     """Read a file as plain data. Raises InvalidRoutes."""
     try:
-        data = parse(read_text(path), path.suffix)
+        data = as_text(parse(read_text(path), path.suffix), except_keys={"threshold"})
     except ValueError as error:
         raise refuse(path, "", str(error)) from error
     if not isinstance(data, dict):

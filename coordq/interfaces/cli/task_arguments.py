@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+import math
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, NoReturn
 
 from coordq.data_file import read_bytes
 from coordq.errors import InvalidArguments
+from coordq.work.written_values import WrittenValue, unwrap
 
 _JSON_STARTS = '{["-0123456789tfn'
 
@@ -21,6 +24,17 @@ def read_arguments(
 
     option: the name of the option that takes JSON, for errors. Raises InvalidArguments.
     """
+    return read_task_arguments(pairs, args_json, {}, option=option)[0]
+
+
+def read_task_arguments(
+    pairs: Iterable[str],
+    args_json: str | None,
+    options: Mapping[str, Any],
+    *,
+    option: str = "--args",
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """The same, and the task's options with the header that lets its handler decide on types."""
     args = _parse_args(args_json) if args_json is not None else {}
     seen: set[str] = set()
     for pair in pairs:
@@ -29,7 +43,7 @@ def read_arguments(
             raise InvalidArguments(f"The argument {key!r} is given twice.", argument=key)
         seen.add(key)
         args[key] = value
-    return args
+    return unwrap(args, options)
 
 
 def _parse_args(text: str) -> dict[str, Any]:
@@ -58,17 +72,33 @@ def _parse_pair(pair: str, option: str) -> tuple[str, Any]:
         text = _read_file(text[1:], key)
     if is_json:
         return key, _parse_json(text, key)
-    return key, text if from_file else parse_value(text)
+    return key, text if from_file else _read_value(text)
 
 
 def parse_value(text: str) -> Any:
-    """`text` parsed as JSON if it is valid JSON, or else unchanged."""
+    """`text` parsed if it is JSON. A number that would be written back otherwise stays text."""
+    found = _read_value(text)
+    return found.value if isinstance(found, WrittenValue) else found
+
+
+def _read_value(text: str) -> str | WrittenValue:
     if not text or text[0] not in _JSON_STARTS:
         return text
     try:
-        return json.loads(text, parse_constant=_refuse_constant)
+        value = json.loads(text, parse_constant=_refuse_constant)
     except (ValueError, RecursionError):
         return text
+    if isinstance(value, int | float):
+        return _read_number(text, value)
+    return value if isinstance(value, str) else WrittenValue(value, {"": text})
+
+
+def _read_number(text: str, number: float) -> str | WrittenValue:
+    if text == json.dumps(number):
+        return WrittenValue(number, {})
+    if isinstance(number, float) and text == f"{Decimal(str(number)):f}":  # 0.00001, not 1e-05
+        return WrittenValue(number, {"": text})
+    return text if abs(number) == math.inf else WrittenValue(text, {"": number})
 
 
 def _refuse_constant(name: str) -> NoReturn:

@@ -35,6 +35,7 @@ from coordq.runtime.executor.outcomes import Chance
 from coordq.runtime.executor.thread_pool import ThreadPool
 from coordq.runtime.logs import FAILURE_LOGGER, claim_fields
 from coordq.terminal import printable
+from coordq.work import written_values
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
@@ -244,7 +245,7 @@ class Executor:
         """Run the handler. The path of a simple handler does nothing that it does not need."""
         handler = mode.handler
         try:
-            arguments = handler.bind_json(run.claim.args)
+            arguments = _bind(handler, run.claim)
         except InvalidArguments as error:
             refused = await self._unreadable(run, error)
             return await self._call_end_hooks(run, refused, error)
@@ -466,3 +467,14 @@ def _handlers_of(agents: Iterable[Agent] | Mapping[str, Handler]) -> dict[str, H
 def _file_of(handler: Handler) -> str:
     code: CodeType = inspect.unwrap(handler.fn).__code__
     return code.co_filename
+
+
+def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:
+    """The arguments of a claim, as its handler takes them. Raises InvalidArguments."""
+    try:
+        return handler.bind_json(claim.args)
+    except InvalidArguments:
+        header = claim.spec.headers.get(written_values.HEADER)
+        if header is None:
+            raise
+    return handler.bind_json(handler.signature.reread(claim.args, header))

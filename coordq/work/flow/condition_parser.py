@@ -13,7 +13,8 @@ text; nothing is executed, and whatever is not in this table is refused.
     len(files) > 10             [">", ["len", ["get", "files"]], 10]
     has(report.error)           ["has", "report", "error"]
 
-A name is a field of the result; `result` is all of it.
+A name is a field of the result; `result` is all of it. Names and texts are compared as they are
+written, by code point. Other fields are named as `result["m²"]`.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from __future__ import annotations
 import ast
 import json
 import math
+import re
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -105,7 +107,7 @@ def _parsed(text: str) -> Condition:
         _refuse(text, 0, "it is empty: write something like score > 0.8")
     if len(text) > TEXT_MAX:
         _refuse(text, 0, f"it has over {TEXT_MAX:,} characters: decide it in a task")
-    line = " ".join(text.splitlines()).strip()
+    line = re.sub(r"\r\n?|\n", " ", text).strip()
     return _check_size(Condition(line, _ConditionParser(line).read()))
 
 
@@ -246,7 +248,13 @@ class _ConditionParser:
         return ("lit", members)
 
     def _name(self, node: ast.Name) -> Any:
-        return _CONSTANTS[node.id] if node.id in _CONSTANTS else self._get(node)
+        name = self._as_written(node)
+        return _CONSTANTS[name] if name in _CONSTANTS else self._get(node)
+
+    def _as_written(self, node: ast.Name | ast.Attribute) -> str:
+        """A name from the text. Python's parser changes some letters, such as the micro sign."""
+        source = self.text.encode()[node.col_offset : node.end_col_offset].decode()
+        return source.rpartition(".")[2].strip()
 
     def _get(self, node: ast.expr) -> Any:
         return ("get", *self._path(node))
@@ -259,14 +267,14 @@ class _ConditionParser:
         while not isinstance(inner, ast.Name):
             step, inner = self._step(inner)
             steps.append(step)
-        if inner.id != "result":
-            steps.append(inner.id)
+        if (name := self._as_written(inner)) != "result":
+            steps.append(name)
         return steps[::-1]
 
     def _step(self, node: ast.expr) -> tuple[str | int, ast.expr]:
         """The last step of a path, and the path before it."""
         if isinstance(node, ast.Attribute):
-            return node.attr, node.value
+            return self._as_written(node), node.value
         if isinstance(node, ast.Subscript):
             match node.slice:
                 case ast.Constant(value=str() as word):

@@ -16,6 +16,7 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import TaskTemplate, to_seconds
 from coordq.work.payload import dump_args
 from coordq.work.templates import TaskTemplateCache
+from coordq.work.written_values import WrittenValue, unwrap
 
 _NOT_IN_FLOWS: Final = {
     "id": "the flow gives its tasks their ids",
@@ -98,6 +99,8 @@ class CheckedTaskBuilder:
             options = {**self._defaults, **own, **options}
         elif self._defaults:
             options = {**self._defaults, **options}
+        if WrittenValue in map(type, values.values()):
+            values, options = unwrap(values, options)
         template, delay_ms = self.template(key, name, options)
         return CheckedTask(name, template, delay_ms, self.dump(name, values, key), inputs)
 

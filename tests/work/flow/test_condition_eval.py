@@ -168,3 +168,25 @@ def test_a_condition_that_would_block_redis_is_false(ask_redis: Ask) -> None:
 
     assert ask_redis(json.dumps(search), result)
     assert not ask_redis(json.dumps(["and", *[search] * 500]), result)
+
+
+CHANGED_LETTERS = st.sampled_from("\u00b5\u03bc\u2126\ufb01\u00aa\uff41\u0301\u0e33")
+"""Python's parser replaces most of them in names."""
+
+
+@given(
+    letters=st.text(CHANGED_LETTERS | st.characters(categories=["L"]), max_size=4),
+    text=st.text(st.sampled_from("\u2028\x85") | st.characters(codec="utf-8"), max_size=4),
+)
+def test_names_and_texts_mean_what_was_written(ask_redis: Ask, letters: str, text: str) -> None:
+    """Whatever its letters are, a condition finds its field, however the result is escaped."""
+    name, literal = f"x{letters}", json.dumps(text, ensure_ascii=False)
+    paths = [f'result["{name}"]["{name}"]']
+    if name.isidentifier():
+        paths += [f"{name}.{name}", f"(result . {name}).{name}"]
+    condition = parse(
+        " and ".join(f"{literal} == {one} and len({one}) == {len(text)}" for one in paths)
+    )
+
+    for escaped in (True, False):
+        assert ask_redis(condition.encode(), json.dumps({name: {name: text}}, ensure_ascii=escaped))

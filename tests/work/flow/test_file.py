@@ -118,7 +118,7 @@ def test_yaml_is_restricted_to_json() -> None:
         "t": True,
         "e": None,
         "f": 1.5,
-        "s": 45_000,
+        "s": "12:30:00",
     }
     assert steps["b"].parents[0].on == "failure"
 

@@ -183,11 +183,11 @@ BAD = [
     ("p: {flow: pulbish.yaml}", r"tasks\.p\.flow: there is no file .*did you mean 'publish\.yaml'"),
     ("p: {flow: none/x.yaml}", "its path is relative to the folder of this file"),
     ("p: {flow: .}", "there is no file"),
-    ("p: {flow: 7}", "write the path of a flow file, or a flow"),
+    ("p: {flow: [7]}", "write the path of a flow file, or a flow"),
     ("p: {flow: ''}", "write the path of a flow file, or a flow"),
     ("p: {flow: publish.yaml, queue: x}", "queue is not known"),
     ("p: {flow: publish.yaml, map: [1]}", "it cannot be map and flow at once"),
-    ("p: {flow: publish.yaml, set: {where: 3}}", "write names with texts"),
+    ("p: {flow: publish.yaml, set: {where: [3]}}", "write names with texts"),
     ("p: {flow: publish.yaml, set: {wher: x}}", r"publish\.yaml: it does not use \$\{wher\}"),
     (
         "p: {flow: {tasks: {a: {}}}, set: {b: c}}",

@@ -110,7 +110,7 @@ def _parse(
 
 
 def _read(file: Path) -> Topology:
-    from coordq.data_file import parse, read_text
+    from coordq.data_file import as_text, parse, read_text
     from coordq.fleet.topology.topology import invalid_topology, read_topology
 
     try:
@@ -119,7 +119,7 @@ def _read(file: Path) -> Topology:
         raise invalid_topology("form", f"{file}: {error}.") from error
     if isinstance(fields, dict) and {"version", "topology"} <= set(fields):
         fields = fields["topology"]  # from `coordq topology show --json`
-    return read_topology(fields)
+    return read_topology(as_text(fields, except_keys={"one_way", "acyclic", "degree_max", "adapt"}))
 
 
 @topology_command.command("set")

@@ -11,7 +11,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.interfaces.cli.task_arguments import read_task_arguments
 from coordq.interfaces.cli.task_options import arguments_options, enqueue_options, execution_options
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import value_text
@@ -51,8 +51,9 @@ def enqueue_command(
 ) -> None:
     """Enqueue a task, or a file of tasks.
 
-    NAME is the name of the task. KEY=VALUE is an argument; a value that is valid JSON, such as 3,
-    true or [1], is parsed. KEY:=VALUE must be JSON. KEY=@FILE reads the value from a file.
+    NAME is the name of the task. KEY=VALUE is an argument, whose type the handler's hint decides.
+    Without a hint, JSON such as 3, true or [1] is parsed, but 1.10 and 1e3 stay as they were typed.
+    KEY:=VALUE must be JSON. KEY=@FILE reads the value from a file.
     """
     options = to_options(chosen)
     if file is not None:
@@ -67,7 +68,7 @@ def enqueue_command(
         raise click.UsageError("Missing argument 'NAME': which task?")
     if skip_invalid:
         raise click.UsageError("--skip-invalid needs --file.")
-    arguments = read_arguments(pairs, args)
+    arguments, options = read_task_arguments(pairs, args, options)
     handle = cli.client.tasks.enqueue(name, arguments, **options)
     _print_server(cli)
     answer: dict[str, Any] = {"id": handle.id, "created": handle.created}

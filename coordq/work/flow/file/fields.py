@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from coordq.config_file import read_duration, unknown_key
+from coordq.data_file import as_text, as_value
 from coordq.errors import CoordqError
 from coordq.work.flow.file.text import refuse as refuse_file
 from coordq.work.flow.flow_base import as_list
@@ -15,6 +16,7 @@ from coordq.work.options import NAMES
 
 DURATIONS: Final = ("delay", "timeout", "expires", "total_timeout", "result_ttl")
 """Options whose values are durations."""
+_TEXT_OPTIONS: Final = ("queue", "role", "capabilities", "headers", "limits", "tenant")
 
 
 class FieldReader:
@@ -43,7 +45,7 @@ class FieldReader:
         self.check_keys(place, task, known)
         found: dict[str, Any] = {}
         for name in NAMES:
-            value = task.get(name)
+            value = as_text(task.get(name)) if name in _TEXT_OPTIONS else as_value(task.get(name))
             if value is None:
                 continue
             if name in DURATIONS:
@@ -61,7 +63,7 @@ class FieldReader:
 
     def duration(self, place: str, value: Any) -> float:
         """`value` as seconds."""
-        seconds = read_duration(value)
+        seconds = read_duration(as_value(value))
         if seconds is None:
             self.refuse(place, 'write a length of time, such as 90, "90s" or "5m"')
         return seconds
@@ -69,13 +71,13 @@ class FieldReader:
     def mapping(self, place: str, value: Any) -> dict[str, Any]:
         """Return `value` if it is a mapping."""
         if not isinstance(value, dict):
-            self.refuse(place, f"write a mapping, not {value!r:.40}")
+            self.refuse(place, f"write a mapping, not {as_value(value)!r:.40}")
         return value
 
     def sequence(self, place: str, value: Any) -> list[Any]:
         """Return `value` if it is a list."""
         if not isinstance(value, list):
-            self.refuse(place, f"write a list, not {value!r:.40}")
+            self.refuse(place, f"write a list, not {as_value(value)!r:.40}")
         return value
 
     @contextmanager

@@ -42,6 +42,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from coordq.data_file import as_text, as_value
 from coordq.suggestions import did_you_mean
 from coordq.work.flow.file.fields import FieldReader
 from coordq.work.flow.file.includes import IncludedFlow, IncludeScope
@@ -53,6 +54,7 @@ from coordq.work.flow.plan import OUTCOMES, POLICIES
 from coordq.work.flow.step import ERROR, FirstResult, Step, StepGroup, StepResult
 from coordq.work.flow.topological_sort import ordered
 from coordq.work.options import NAMES
+from coordq.work.written_values import from_yaml
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",
@@ -102,6 +104,15 @@ def _load(
         data, {**defaults, **parameters}, path, budget=budget, hint=hint
     )
     return filled
+
+
+def _arguments(data: Any) -> Any:
+    """Arguments by name, whose types the handler decides."""
+    return (
+        {name: from_yaml(one) for name, one in data.items()}
+        if isinstance(data, dict)
+        else as_value(data)
+    )
 
 
 class _FlowFileParser(FieldReader):
@@ -243,7 +254,11 @@ class _FlowFileParser(FieldReader):
         if "flow" in task:
             return self._add_included(flow, key, task)
         place = f"tasks.{key}"
-        edges: dict[str, Any] = {name: task[name] for name in EDGE_OPTIONS if name in task}
+        edges: dict[str, Any] = {
+            name: task[name] if name in {"after", "of"} else as_value(task[name])
+            for name in EDGE_OPTIONS
+            if name in task
+        }
         if "after" in edges:
             edges["after"] = [self._link(place, one) for one in as_list(edges["after"])]
         if "of" in edges:
@@ -260,10 +275,14 @@ class _FlowFileParser(FieldReader):
             return flow.task(name, args, key=key, **options)
         mapped = self.mapping(f"{place}.map", task["map"])
         self.check_keys(f"{place}.map", mapped, _MAP_KEYS)
-        over: Any = mapped.get("over")
-        if isinstance(over, str):
-            over = self._input(f"{place}.map.over", over)
+        over = self._map_items(place, mapped)
         return flow.map(name, over, args, into=mapped.get("into"), key=key, **options)
+
+    def _map_items(self, place: str, mapped: Mapping[str, Any]) -> Any:
+        over = mapped.get("over")
+        if isinstance(over, list):
+            return list(map(_arguments if mapped.get("into") is None else from_yaml, over))
+        return self._input(f"{place}.map.over", over) if isinstance(over, str) else over
 
     def _add_builtin(
         self, flow: Flow, key: str, task: Mapping[str, Any], options: dict[str, Any]
@@ -288,7 +307,7 @@ class _FlowFileParser(FieldReader):
         value = task.get("synthesize", ())
         args: dict[str, Any] = value if isinstance(value, dict) else {"of": value}
         self.check_keys(f"{place}.synthesize", args, _SYNTHESIZE_KEYS)
-        return {"of": (), **args}
+        return {"of": (), **as_text(args, except_keys={"at_least"})}
 
     def _fallback(self, place: str, value: Any) -> Any:
         if not isinstance(value, str):
@@ -318,7 +337,7 @@ class _FlowFileParser(FieldReader):
         milestone = self.mapping(place, value)
         self.check_keys(place, milestone, _MILESTONE_KEYS)
         needs = [self.steps[self._key(place, one)] for one in as_list(milestone.get("needs", ()))]
-        by = milestone.get("by")
+        by = as_value(milestone.get("by"))
         if isinstance(by, str):
             try:
                 by = datetime.fromisoformat(by)
@@ -336,7 +355,7 @@ class _FlowFileParser(FieldReader):
             if name in args:
                 self.refuse(f"{place}.inputs.{name}", "it is in args as well")
         return {
-            **args,
+            **_arguments(args),
             **{name: self._input(f"{place}.inputs.{name}", one) for name, one in inputs.items()},
         }
 

@@ -90,7 +90,7 @@ def _fill(value: Any, parameters: Mapping[str, str], depth: int = 0) -> Any:
         return {key: _fill(item, parameters, depth + 1) for key, item in value.items()}
     if isinstance(value, list):
         return [_fill(item, parameters, depth + 1) for item in value]
-    return substitute(value, parameters) if isinstance(value, str) else value
+    return substitute(value, parameters) if isinstance(value, str) and "$" in value else value
 
 
 def _variables(value: Any) -> list[str]:
