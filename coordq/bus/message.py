@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from coordq.bus import body as bodies
@@ -23,6 +24,7 @@ from coordq.number_validation import is_number, is_whole
 
 TEXT_MAX: Final = 200
 """Characters of texts in the envelope, such as the sender."""
+WRITTEN_MAX: Final = 4096
 EXPIRES_MAX_S: Final = 365 * 86_400
 SCHEMA_MAX: Final = 1_000_000
 
@@ -66,6 +68,8 @@ class Message(NamedTuple):
     """How many messages in a row have led to this one, each through a listener."""
     via: str = ""
     """The last channels of those messages, each once, separated by spaces."""
+    written: str = ""
+    """Other readings of fields that were typed as key=value, see `work/written_values.py`."""
 
     @property
     def topic(self) -> str:
@@ -79,7 +83,7 @@ class Message(NamedTuple):
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, without what only coordq needs."""
-        hidden = ("reply_to", "topology_version", "clock", "hops", "via")
+        hidden = ("reply_to", "topology_version", "clock", "hops", "via", "written")
         values = {name: one for name, one in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
 
@@ -131,6 +135,7 @@ def new_template(
     topology_version: int = 0,
     hops: int = 0,
     via: str = "",
+    written: str = "",
     expires: float | timedelta | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
@@ -153,6 +158,7 @@ def new_template(
         "topology_version": topology_version or "",
         "hops": hops or "",
         "via": via,
+        "written": written,
     }
     return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress)
 
@@ -190,10 +196,10 @@ def _encode_fields(fields: dict[str, object]) -> bytes:
     return b"," + text[1:-1]
 
 
-def _check_text(field: str, value: object) -> str:
-    if not isinstance(value, str) or not 1 <= len(value) <= TEXT_MAX:
+def _check_text(field: str, value: object, longest: int = TEXT_MAX) -> str:
+    if not isinstance(value, str) or not 1 <= len(value) <= longest:
         raise InvalidMessage(
-            f"{field}={str(value)[:60]!r}: give text of up to {TEXT_MAX} characters."
+            f"{field}={str(value)[:60]!r}: give text of up to {longest} characters."
         )
     return value
 
@@ -236,6 +242,7 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "topology_version": ("v", _check_version),
     "hops": ("h", _check_version),
     "via": ("w", _check_text),
+    "written": ("u", partial(_check_text, longest=WRITTEN_MAX)),
 }
 _ONLY_ID: Final = 30
 """Bytes of an envelope with only an id, as most messages have."""
@@ -251,6 +258,7 @@ _FIELDS: Final = {
     "v": ("topology_version", int),
     "h": ("hops", int),
     "w": ("via", str),
+    "u": ("written", str),
 }
 
 

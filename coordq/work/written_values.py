@@ -7,7 +7,7 @@ writer has no type hints, so it sends the likelier reading, and names the other 
 
 For each such parameter it has the other readings by their path in the value. Where none is listed,
 the other reading of a number or truth value is its JSON. A worker reads the header only after the
-hints have refused the arguments.
+hints have refused the arguments. A message has the same text in its envelope, as `written`.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ def unwrap(
     written = {name: one for name, one in args.items() if isinstance(one, WrittenValue)}
     plain = {**args, **{name: one.value for name, one in written.items()}}
     headers = options.get("headers") or {}
-    room, kept = HEADERS_MAX - len(HEADER) - len(str(headers)), {}
+    room = HEADERS_MAX - len(HEADER) - len(str(headers))
+    kept: dict[str, Any] = {}
     for name in sorted(written):
         entry = {name: written[name].other_readings}
         if (size := len(json.dumps(entry))) <= room:

@@ -56,18 +56,21 @@ def test_pairs_with_json_and_files(tmp_path: Path) -> None:
     (tmp_path / "page").write_text("7\n")
     pairs = ["a:=7", 'b:="7"', f"c=@{tmp_path}/page", f"d:=@{tmp_path}/page", "e=x=y"]
 
-    assert read_arguments(pairs, None) == {"a": 7, "b": "7", "c": "7\n", "d": 7, "e": "x=y"}
+    assert read_arguments(pairs, None, {})[0] == {"a": 7, "b": "7", "c": "7\n", "d": 7, "e": "x=y"}
 
 
 def test_pairs_override_args() -> None:
     """So `--args` can hold the common arguments."""
-    assert read_arguments(["depth=2"], '{"url": "x", "depth": 1}') == {"url": "x", "depth": 2}
+    assert read_arguments(["depth=2"], '{"url": "x", "depth": 1}', {})[0] == {
+        "url": "x",
+        "depth": 2,
+    }
 
 
 def test_duplicate_arguments_are_refused() -> None:
     """One of the values would be lost."""
     with pytest.raises(InvalidArguments, match="twice"):
-        read_arguments(["a=1", "a=2"], None)
+        read_arguments(["a=1", "a=2"], None, {})
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from coordq import data_file, json_fields
 from coordq.errors import InvalidMessage
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.work import written_values
 
 body_options = option_group(
     click.argument("pairs", nargs=-1, metavar="[KEY=VALUE]..."),
@@ -21,18 +22,24 @@ body_options = option_group(
 """The three ways to give a body, for `read_body`."""
 
 
-def read_body(pairs: tuple[str, ...], body: str | None, text: str | None) -> Any:
-    """The body of a message. Raises UsageError, InvalidArguments or InvalidMessage."""
+def read_body(
+    pairs: tuple[str, ...], body: str | None, text: str | None
+) -> tuple[Any, dict[str, Any]]:
+    """The body of a message, and what its envelope needs so that listeners decide on types.
+
+    Raises UsageError, InvalidArguments or InvalidMessage.
+    """
     if sum((bool(pairs), body is not None, text is not None)) > 1:
         raise click.UsageError("Give the body only once: as KEY=VALUE, --body or --text.")
     if text is not None:
-        return text
+        return text, {}
     if body is None:
-        return read_arguments(pairs, None, option="--body")
+        fields, options = read_arguments(pairs, None, {}, option="--body")
+        return fields, {"written": options["headers"][written_values.HEADER]} if options else {}
     source = "--body"
     if body.startswith("@"):
         source, body = body[1:], read_text(body[1:])
-    return read_json(body, source)
+    return read_json(body, source), {}
 
 
 def read_text(file: str) -> str:

@@ -18,23 +18,17 @@ _JSON_STARTS = '{["-0123456789tfn'
 
 
 def read_arguments(
-    pairs: Iterable[str], args_json: str | None, *, option: str = "--args"
-) -> dict[str, Any]:
-    """The arguments in `--args` and in `key=value` pairs, which override those in --args.
-
-    option: the name of the option that takes JSON, for errors. Raises InvalidArguments.
-    """
-    return read_task_arguments(pairs, args_json, {}, option=option)[0]
-
-
-def read_task_arguments(
     pairs: Iterable[str],
     args_json: str | None,
     options: Mapping[str, Any],
     *,
     option: str = "--args",
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """The same, and the task's options with the header that lets its handler decide on types."""
+    """The arguments in `--args` and in `key=value` pairs, which override those in --args.
+
+    Also returns the task's `options`, with the header that lets its handler decide on types.
+    option: the name of the option that takes JSON, for errors. Raises InvalidArguments.
+    """
     args = _parse_args(args_json) if args_json is not None else {}
     seen: set[str] = set()
     for pair in pairs:

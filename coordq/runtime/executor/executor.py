@@ -16,6 +16,7 @@ import inspect
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from types import CodeType
 from typing import TYPE_CHECKING, Any, Final
@@ -477,4 +478,7 @@ def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:
         header = claim.spec.headers.get(written_values.HEADER)
         if header is None:
             raise
-    return handler.bind_json(handler.signature.reread(claim.args, header))
+    args = claim.args
+    with suppress(Exception):  # of a validator, or a damaged header: the arguments stay refused
+        args = written_values.with_other_readings(args, header, handler.errors_in(args))
+    return handler.bind_json(args)

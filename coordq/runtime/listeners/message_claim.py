@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
@@ -15,6 +15,7 @@ from coordq.bus.receive import EVENTS, ReceivedEntry
 from coordq.bus.session import reply_to
 from coordq.client.operations.sessions import SessionSpeaker
 from coordq.engine.call import Call
+from coordq.work import written_values
 from coordq.work.spec import TaskSpec
 
 if TYPE_CHECKING:
@@ -158,7 +159,9 @@ class MessageClaim:
     @property
     def spec(self) -> TaskSpec:
         """The specification of a task with as many attempts as there are deliveries."""
-        return _spec(self.message.channel, self.listener.name, self.listener.max_deliveries)
+        spec = _spec(self.message.channel, self.listener.name, self.listener.max_deliveries)
+        written = self.message.written
+        return replace(spec, headers={written_values.HEADER: written}) if written else spec
 
 
 def message_claim(

@@ -101,6 +101,10 @@ class Handler:
             return False
         return not self.retry_on or isinstance(error, self.retry_on)
 
+    def errors_in(self, args: bytes) -> list[Any]:
+        """The errors of pydantic for which `bind_json` refuses arguments."""
+        return self.signature.errors_in(args)
+
     def __repr__(self) -> str:
         return f"<Handler {self.name} of agent {self.agent.name}>"
 

@@ -142,6 +142,13 @@ class Listener(Handler):
                 f"parameter named {BODY_PARAMETER!r} takes any body."
             ) from None
 
+    def errors_in(self, args: bytes) -> list[Any]:
+        """The same for a body; their locations are those in the body."""
+        if not self._takes_body:
+            return super().errors_in(args)
+        errors = super().errors_in(b'{"%b":%b}' % (BODY_PARAMETER.encode(), args))
+        return [{**error, "loc": error["loc"][1:]} for error in errors]
+
     def __repr__(self) -> str:
         topics = ", ".join(self.patterns) or "its mailbox"
         return f"<Listener {self.name} to {topics}>"

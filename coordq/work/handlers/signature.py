@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -39,7 +38,6 @@ from coordq.work.handlers.type_codec import (
     first_line,
     short_repr,
 )
-from coordq.work.written_values import with_other_readings
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -325,16 +323,15 @@ class Signature:
         except Exception as error:  # noqa: BLE001 - validators are the user's code
             raise self._convert_error(error) from None
 
-    def reread(self, args: bytes, header: str) -> bytes:
-        """Return the arguments as the hints want them read, see `written_values.py`."""
+    def errors_in(self, args: bytes) -> list[ErrorDetails]:
+        """All that the hints refuse in the arguments of a task. Raises what validators raise."""
         from pydantic_core import ValidationError
 
-        with suppress(Exception):  # of a validator, or a damaged header: `bind_json` refuses them
-            try:
-                self._codec().from_json(args)
-            except ValidationError as error:
-                return with_other_readings(args, header, error.errors())
-        return args
+        try:
+            self._codec().from_json(args)
+        except ValidationError as error:
+            return error.errors()
+        return []
 
     def dump_result(self, value: Any) -> bytes:
         """Write a result as JSON, by the return annotation. Raises ResultNotJSON."""

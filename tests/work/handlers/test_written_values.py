@@ -14,11 +14,12 @@ from hypothesis import strategies as st
 import coordq
 from coordq.data_file import as_value, parse
 from coordq.fleet.semantic.routes_file import read_routes
-from coordq.interfaces.cli.task_arguments import read_task_arguments
-from coordq.testing import run_burst
+from coordq.interfaces.cli.task_arguments import read_arguments
+from coordq.testing import InProcessWorker, run_burst
 from coordq.work.flow.file.parser import parse_file
-from coordq.work.written_values import HEADER, from_yaml, unwrap
+from coordq.work.written_values import HEADER, from_yaml, unwrap, with_other_readings
 from tests.interfaces.conftest import Shell
+from tests.waiting import wait_until
 
 agent = coordq.Agent("typed")
 
@@ -53,13 +54,14 @@ def client(redis_url: str, namespace: str) -> Iterator[coordq.Client]:
 def received(args: dict[str, Any], options: dict[str, Any]) -> dict[str, Any]:
     """The arguments that the handler gets."""
     signature, header = take.handler.signature, options.get("headers", {}).get(HEADER, "{}")
-    return signature.bind_json(signature.reread(json.dumps(args).encode(), header))
+    sent = json.dumps(args).encode()
+    return signature.bind_json(with_other_readings(sent, header, signature.errors_in(sent)))
 
 
 @given(WORDS | st.sampled_from(["null", "[1,  2]", '{"a":1.10}']))
 def test_a_text_parameter_gets_what_was_typed(word: str) -> None:
     """However much it looks like something else."""
-    assert received(*read_task_arguments([f"text={word}"], None, {})) == {"text": word}
+    assert received(*read_arguments([f"text={word}"], None, {})) == {"text": word}
 
 
 @given(st.floats(-1e9, 1e9), st.sampled_from(["", ".2f", "e", ".0f"]))
@@ -67,7 +69,7 @@ def test_a_number_parameter_gets_the_number(number: float, form: str) -> None:
     """However it is written."""
     word = format(number, form)
 
-    assert received(*read_task_arguments([f"number={word}"], None, {})) == {"number": float(word)}
+    assert received(*read_arguments([f"number={word}"], None, {})) == {"number": float(word)}
     assert as_value(parse(word, ".yaml")) == float(word)
 
 
@@ -98,6 +100,30 @@ def test_commands_leave_types_to_the_handler(client: coordq.Client, redis_url: s
 
     assert client.tasks.get(typed).result == scheduled.result() == ["10115", 1.5, 1000, "2", "2.20"]
     assert client.tasks.get(exact).state == "failed"
+
+
+def test_messages_leave_types_to_the_listener(client: coordq.Client, redis_url: str) -> None:
+    """Whether it takes fields or the whole body, published, asked or said."""
+    shell, desk = Shell(redis_url, client.namespace), coordq.Agent("desk")
+    heard: list[Any] = []
+
+    @desk.on("orders")
+    async def fields(order: str, price: float) -> None:
+        heard.append((order, price))
+
+    @desk.on()
+    async def whole(body: dict[str, str]) -> None:
+        heard.append(body["order"])
+
+    with InProcessWorker(client, desk):
+        wait_until(lambda: len(client.bus.groups()) >= 2, what="the listeners")
+        shell.line("bus", "publish", "orders", "order=7", "price=1.50")
+        shell.line("bus", "ask", "@desk", "order=8")
+        session = client.sessions.open("plan", participants=["desk"], agent="me")
+        shell.line("session", "say", session.id, "order=9", "--as", "me")
+        wait_until(lambda: len(heard) == 3, what="the messages")
+
+    assert set(heard) == {("7", 1.5), "8", "9"}
 
 
 FLOW = """

@@ -92,12 +92,15 @@ def bus_publish(
     if route:
         if file is not None:
             raise click.UsageError("--file cannot be combined with --route.")
-        content = read_body(pairs, body, text) if has_body else channel
+        content, envelope = read_body(pairs, body, text) if has_body else (channel, {})
+        options |= envelope
         _publish_to_matches(cli, channel, content, routing, {**options, "on_full": on_full})
         return
     if file is not None and has_body:
         raise click.UsageError("--file cannot be combined with KEY=VALUE, --body or --text.")
-    bodies = _read_lines(file) if file is not None else [read_body(pairs, body, text)]
+    content, envelope = read_body(pairs, body, text)
+    options |= envelope
+    bodies = _read_lines(file) if file is not None else [content]
     ids: list[str] = []
     unread = 0
     for at in range(0, len(bodies), BATCH_SIZE):
@@ -162,7 +165,8 @@ def bus_ask(
     """
     options = {key: value for key, value in options.items() if value}
     to = recipient[1:] if recipient.startswith("@") else f"topic:{recipient.removeprefix('topic:')}"
-    question = read_body(pairs, body, text)
+    question, envelope = read_body(pairs, body, text)
+    options |= envelope
     for part in cli.client.bus.ask_stream(to, question, timeout=timeout, **options):
         if cli.json:
             last = part.kind == "last"

@@ -79,11 +79,12 @@ def session_say(
 
     KEY=VALUE works as in `coordq enqueue`.
     """
-    content, name = read_body(pairs, body, text), options.pop("as")
+    content, envelope = read_body(pairs, body, text)
+    name = options.pop("as")
     session = cli.client.sessions.get(session_id, agent=name)
     if join:
         session.join()
-    turn = session.say(content, **options)
+    turn = session.say(content, **options, **envelope)
     cli.print({"turn": turn.turn, "id": turn.id}, str(turn.turn))
 
 

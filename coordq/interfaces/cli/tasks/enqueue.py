@@ -11,7 +11,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.cli.task_arguments import read_task_arguments
+from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.task_options import arguments_options, enqueue_options, execution_options
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import value_text
@@ -68,7 +68,7 @@ def enqueue_command(
         raise click.UsageError("Missing argument 'NAME': which task?")
     if skip_invalid:
         raise click.UsageError("--skip-invalid needs --file.")
-    arguments, options = read_task_arguments(pairs, args, options)
+    arguments, options = read_arguments(pairs, args, options)
     handle = cli.client.tasks.enqueue(name, arguments, **options)
     _print_server(cli)
     answer: dict[str, Any] = {"id": handle.id, "created": handle.created}

@@ -12,7 +12,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import printing_warnings
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION, LOCAL_TIME
-from coordq.interfaces.cli.task_arguments import read_task_arguments
+from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.task_options import arguments_options, execution_options
 from coordq.interfaces.views.schedules import (
     RUN_COLUMNS,
@@ -75,7 +75,7 @@ def schedule_add(
     an argument, as in `coordq enqueue`.
     """
     options = to_options(chosen)
-    arguments, options = read_task_arguments(pairs, args, options)
+    arguments, options = read_arguments(pairs, args, options)
     with printing_warnings(cli):
         view = cli.client.schedules.add(
             name, task, arguments, paused=paused, replace=replace, **options
