@@ -84,7 +84,7 @@ class Spawner:
         _log.info("started: pid %d, groups %s, Redis %s", os.getpid(), names, engine.address)
         for group in self._groups.values():
             group.resize(group.spec.size)
-            self._loops.start(group.store_schedules())
+            self._loops.keep_running(group.store_schedules)
         due_work = DueWork()
         due_work.start(LeadershipTerm(engine, name=name, epoch=0))
         await self._changes.wait_until(self._is_finished)
