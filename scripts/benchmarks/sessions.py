@@ -1,4 +1,4 @@
-"""Benchmarks sessions in a real worker with two processes, which loads its agents from this file.
+"""Benchmarks sessions in a real worker with two processes, which runs all agents.
 
 The agents of a session speak in turn, and all others handle each turn. The time of a turn is from
 one agent's call of `say` until the next agent's.
@@ -10,6 +10,7 @@ import asyncio
 from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from benchmarks.messages import quantile
@@ -28,7 +29,8 @@ TURNS_OF_MANY: Final = 20_000
 NAMES: Final = tuple(f"speaker{number}" for number in range(64))
 
 
-def _speaker(number: int) -> Agent:
+def speaker(number: int) -> Agent:
+    """The agent that speaks at this position of each round."""
     agent = Agent(NAMES[number])
 
     @agent.on()
@@ -41,9 +43,6 @@ def _speaker(number: int) -> Agent:
             await ctx.session.say({"agents": agents, "turns": turns, "at": clock.monotonic()})
 
     return agent
-
-
-globals().update({name: _speaker(number) for number, name in enumerate(NAMES)})
 
 
 async def _measure(url: str, amount: int, agents: int, turns: int) -> tuple[float, float]:
@@ -63,23 +62,28 @@ async def _measure(url: str, amount: int, agents: int, turns: int) -> tuple[floa
     return len(took) / (max(some[-1] for some in times) - began), quantile(took, 99) * 1000
 
 
+def _in_new_worker(url: str, amount: int, agents: int) -> tuple[float, float]:
+    """Measures with a worker that has no other agents: idle mailboxes would cost time."""
+    with TemporaryDirectory() as folder, closing(RunTimesFile(1)) as unused, connect(url) as client:
+        file = Path(folder, "speakers.py")
+        lines = (f"{NAMES[number]} = speaker({number})" for number in range(agents))
+        file.write_text("\n".join(("from benchmarks.sessions import speaker", *lines)))
+        with worker(url, unused, children=2, agents=file):
+            wait_until(
+                lambda: sum(len(one.consumers) == 2 for one in client.bus.groups()) == agents,
+                "both processes to read all mailboxes",
+            )
+            asyncio.run(_measure(url, 4, 2, 10))  # opens connections, and loads the scripts
+            turns = TURNS if amount == 1 else TURNS_OF_MANY // amount
+            return asyncio.run(_measure(url, amount, agents, turns))
+
+
 def sessions(server: BenchmarkServer) -> Figures:
     """Measures turns a second and their p99, by the size and by the number of sessions."""
     figures: Figures = {}
-    with (
-        closing(RunTimesFile(1)) as unused,
-        connect(server.url) as client,
-        worker(server.url, unused, children=2, agents=Path(__file__)),
-    ):
-        wait_until(
-            lambda: sum(len(one.consumers) == 2 for one in client.bus.groups()) == len(NAMES),
-            "both processes to read all mailboxes",
-        )
-        asyncio.run(_measure(server.url, 4, 2, 10))  # opens connections, and loads the scripts
-        for amount, agents in SHAPES:
-            turns = TURNS if amount == 1 else TURNS_OF_MANY // amount
-            rate, p99_ms = asyncio.run(_measure(server.url, amount, agents, turns))
-            label = f"sessions: {amount:,} of {agents} agents"
-            figures |= {f"{label}, turns /s": rate, f"{label}, turn p99, ms": p99_ms}
-    server.flush()
+    for amount, agents in SHAPES:
+        rate, p99_ms = _in_new_worker(server.url, amount, agents)
+        server.flush()
+        label = f"sessions: {amount:,} of {agents} agents"
+        figures |= {f"{label}, turns /s": rate, f"{label}, turn p99, ms": p99_ms}
     return figures
