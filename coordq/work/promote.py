@@ -25,4 +25,4 @@ def promote_due(shard: int, *, epoch: int | None = None) -> Call[PromoteResult]:
         amount, due_in_ms = reply
         return PromoteResult(amount, due_in_ms if due_in_ms >= 0 else None)
 
-    return Call("work/promote_due", shard, ("" if epoch is None else epoch,), read)
+    return Call("work/promote_due", shard, (epoch or "",), read)

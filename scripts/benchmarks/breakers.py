@@ -97,7 +97,6 @@ def _breaker(client: Client) -> Figures:
     closed_us = _each_us(succeed, CALLS)
     failed_us = _each_us(fail, REPORTS)
     client.breakers.open("bad")
-    client.breakers.cache.state("bad").updated_s = float("-inf")
     return {
         "breaker: guard a call, closed, us": closed_us,
         "breaker: tell of a failure, us": failed_us,

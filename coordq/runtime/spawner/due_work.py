@@ -7,11 +7,11 @@ from typing import ClassVar, Final
 from coordq import clock
 from coordq.fleet.election import get_leader
 from coordq.runtime.supervisor.leader_service import ShardService
+from coordq.runtime.supervisor.promoter import Promoter
 from coordq.runtime.supervisor.reclaimer import LIMIT
 from coordq.runtime.supervisor.scheduler import Scheduler
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.heartbeat import reclaim_expired
-from coordq.work.promote import promote_due
 
 CHECK_S: Final = 1.0
 GRACE_S: Final = 3.0
@@ -29,7 +29,7 @@ class DueWork(ShardService):
 
     def __init__(self) -> None:
         super().__init__()
-        self._scheduler = Scheduler(leads=False)
+        self._promoter, self._scheduler = Promoter(), Scheduler()
         self._answered_s: dict[int, tuple[float, float]] = {}
         """By shard: since when it answers without a gap, and when it last did."""
 
@@ -37,11 +37,11 @@ class DueWork(ShardService):
         """Handles what is due on a shard; returns the seconds until the next check."""
         if (await term.run(get_leader())).leader is not None:
             return CHECK_S
-        due_in_ms = (await term.run(promote_due(shard))).due_in_ms
+        due_in_s = await self._promoter.run_on_shard(term, shard)
         if self._reachable_for_s(shard) >= GRACE_S:
             await term.run(reclaim_expired(shard, limit=LIMIT))
         pause_s = await self._scheduler.run_on_shard(term, shard)
-        return 0.0 if due_in_ms == 0 else pause_s
+        return pause_s if due_in_s else 0.0
 
     def _reachable_for_s(self, shard: int) -> float:
         now_s = clock.monotonic()

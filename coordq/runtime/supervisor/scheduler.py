@@ -41,15 +41,11 @@ class Scheduler(ShardService):
 
     name: ClassVar[str] = "scheduler"
 
-    def __init__(self, *, leads: bool = True) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self._leads = leads
         self._reported: set[tuple[int, str]] = set()
         """Shards and names of unreadable schedules that are known."""
         self._failures: Counter[str] = Counter()
-
-    def _epoch(self, term: LeadershipTerm) -> int | None:
-        return term.epoch if self._leads else None
 
     def reset(self, term: LeadershipTerm) -> None:
         """Report unreadable schedules once more."""
@@ -98,7 +94,7 @@ class Scheduler(ShardService):
             call = store.fire_schedule(
                 replace(view, next_ms=due_ms),
                 shard=shard,
-                epoch=self._epoch(term),
+                epoch=term.epoch or None,
                 occurrence_ms=slot_ms,
                 next_ms=next_ms,
                 skipped=passed,
@@ -125,7 +121,7 @@ class Scheduler(ShardService):
         self.counts["unreadable"] += 1
         detail = f"it cannot be read: {view.problem}. Remove it with `coordq schedule delete`."
         await term.run(
-            add_leader_events(shard, self._epoch(term), [("schedule-skipped", view.name, detail)])
+            add_leader_events(shard, term.epoch or None, [("schedule-skipped", view.name, detail)])
         )
         self._reported.add((shard, view.name))
 

@@ -19,7 +19,8 @@ class LeadershipTerm:
         self.name = name
         """The supervisor that leads."""
         self.epoch = epoch
-        """Part of every write; scripts refuse an older one and raise StaleEpoch."""
+        """Part of every write; scripts refuse an older one and raise StaleEpoch.
+        0: a spawner runs the promoter and the scheduler, without leading."""
         self.reason = ""
         """Why the term ended; empty until then."""
         self._over = asyncio.Event()

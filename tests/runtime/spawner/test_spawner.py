@@ -320,6 +320,7 @@ def test_whatever_comes_due_counts_as_backlog(new_spawner: NewSpawner, client: C
     shard.claim(3, queues="limited")
     for member in shard.execute("ZRANGE", shard.key("due"), 0, -1):
         shard.execute("ZADD", shard.key("due"), 1, member)
+    shard.execute("SET", shard.key("epoch"), 7)  # a supervisor has led before
 
     new_spawner(IDLE)
 
