@@ -61,6 +61,12 @@ def register_subscription(
     return Call("bus/register_listeners", shard, args, int)
 
 
+def renew_listeners(shard: int, worker: str, versions: Sequence[GroupVersion]) -> Call[set[str]]:
+    """Renew memberships cheaply. Returns the groups that need `register_listeners` instead."""
+    args = (worker, *(word for one in versions for word in (one.group, one.id)))
+    return Call("bus/renew_listeners", shard, args, lambda reply: {one.decode() for one in reply})
+
+
 def get_listeners(shard: int, group: str) -> Call[list[list[RegisteredListener]]]:
     """The listeners of each version of a group that has a live member."""
     return Call("bus/get_listeners", shard, (group,), _read_versions)

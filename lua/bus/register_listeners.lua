@@ -25,7 +25,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/group
 --- @include lib/group_versions
 --- @include lib/save_group
-local LEASE_MS, RESTART_MS, KEEP_MS, PAGE = 30000, 5000, 86400000, 100
+local RESTART_MS, KEEP_MS, PAGE = 5000, 86400000, 100
 local action, worker, group = ARGV[1], ARGV[2], ARGV[3]
 local versions_key, members = KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARGV[4])
 local is_subscription = not has_listeners(ARGV[5])

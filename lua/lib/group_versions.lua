@@ -5,9 +5,9 @@ HASH bus:group-versions:<group>: version -> its settings (see lib/group), a newl
   subscription only the settings
 ZSET bus:group-members:<group>|<version>: worker -> until when it counts as live, in milliseconds. The member - stands
   for those that have just left, and may be restarting.
-Both expire a day after the last renewal.
+Both expire a day after the last call of bus/register_listeners.
 ]]
-local LEFT = '-'
+local LEFT, LEASE_MS = '-', 30000
 
 local function has_listeners(text)
   return string.find(text, '\n', 1, true) ~= nil

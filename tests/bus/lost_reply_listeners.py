@@ -10,6 +10,7 @@ from coordq.bus.listener_registry import (
     get_listeners,
     group_version,
     register_listeners,
+    renew_listeners,
 )
 from coordq.bus.receive import ReceiveResult, ack_and_receive, extend_consumer, settle_all
 from coordq.engine import bus_keys
@@ -29,6 +30,18 @@ def join_group(bus: BusShard) -> tuple[Call[Any], Check]:
         assert bus.execute("ZCARD", bus_keys.group_members(bus.root, "g", VERSION.id)) == 1
 
     return register_listeners(0, "w", VERSION, "join"), check
+
+
+@case
+def renew_membership(bus: BusShard) -> tuple[Call[Any], Check]:
+    """The worker is live again."""
+    bus.run(register_listeners(0, "w", VERSION, "join"))
+    bus.pass_time(60_000)
+
+    def check(_: set[str]) -> None:
+        assert bus.run(get_listeners(0, "g")) == [LISTENERS]
+
+    return renew_listeners(0, "w", [VERSION]), check
 
 
 @case

@@ -9,7 +9,12 @@ from typing import Any
 import pytest
 
 from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.listener_registry import get_listeners, group_version, register_listeners
+from coordq.bus.listener_registry import (
+    get_listeners,
+    group_version,
+    register_listeners,
+    renew_listeners,
+)
 from coordq.bus.receive import CRASHED, SUSPECT, ReceivedEntry
 from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard
@@ -19,7 +24,8 @@ pytestmark = pytest.mark.live
 
 def register(bus: BusShard, worker: str, action: Any, *patterns: str) -> None:
     version = group_version(ConsumerGroup("g", patterns), [])
-    bus.run(register_listeners(0, worker, version, action))
+    if action != "renew" or bus.run(renew_listeners(0, worker, [version])):
+        bus.run(register_listeners(0, worker, version, action))
 
 
 def topics(bus: BusShard) -> set[str]:

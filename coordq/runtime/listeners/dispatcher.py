@@ -76,7 +76,7 @@ class _ListenerQueue:
     def may_start(self) -> bool:
         if not self.waiting or self.running >= self.most or self.alone is not None:
             return False
-        return self.running == self.paused or not self.suspect_is_next
+        return self.running == self.paused or self.waiting[0][1].entry.received.suspicion != SUSPECT
 
     @property
     def wanted_slots(self) -> int:
@@ -114,7 +114,7 @@ class MessageDispatcher:
         self._queues = {one.name: _ListenerQueue(one, slots) for one in listeners}
         self._handle = handle
         self._on_room = on_room
-        self._slots = slots
+        self._slots = self._free_slots = slots
         self._ready: deque[_ListenerQueue] = deque()
         """Listeners that may start a message, the next one first."""
         self._waiting = 0
@@ -140,10 +140,6 @@ class MessageDispatcher:
         """Whether messages are waiting or being handled."""
         return bool(self.running) or self._waiting > 0
 
-    @property
-    def _free_slots(self) -> int:
-        return self._slots - len(self.running) + len(self._paused)
-
     def room(self) -> int:
         """How many messages the next call may take: a part of the free slots, and some ahead."""
         queues = self._queues.values()
@@ -158,7 +154,6 @@ class MessageDispatcher:
     def add(self, consumer: ShardConsumer, one: MessageClaim) -> None:
         """Queue a message, a critical one before the others. Call `start_ready` after the last."""
         queue = self._queues[one.listener.name]
-        one.queued_s = clock.monotonic()
         self._waiting += 1
         if one.message.priority != "critical":
             queue.waiting.append((consumer, one))
@@ -185,9 +180,11 @@ class MessageDispatcher:
         if not waiting:
             self._paused.remove(claim)
             queue.paused -= 1
+            self._free_slots -= 1
             return
         self._paused.add(claim)
         queue.paused += 1
+        self._free_slots += 1
         if queue.alone is claim:
             queue.alone = None
             self._release_suspect(claim)
@@ -220,7 +217,7 @@ class MessageDispatcher:
         """
         now = clock.monotonic()
         for queue in self._queues.values():
-            if not queue.waiting or now - queue.waiting[0][1].queued_s < DELAYED_S:
+            if not queue.waiting or now - queue.waiting[0][1].entry.taken_s < DELAYED_S:
                 continue
             kept = deque([queue.waiting.popleft()] if queue.suspect_is_next else [])
             for consumer, one in queue.waiting:
@@ -262,14 +259,8 @@ class MessageDispatcher:
         assert task is not None
         began = now = clock.monotonic()
         again = True
-        while again and now - began < TURN_S and (queue := self._next()) is not None:
-            consumer, one = queue.waiting.popleft()
-            self._waiting -= 1
-            queue.running += 1
-            if one.entry.received.suspicion == SUSPECT:
-                queue.alone = one
-            self._update_ready(queue)
-            self.running[one.key] = consumer
+        while again and now - began < TURN_S and (started := self._start_next()) is not None:
+            queue, consumer, one = started
             try:
                 again = await self._handle(consumer, one) and self._is_clean(task)
             finally:
@@ -278,6 +269,7 @@ class MessageDispatcher:
                 if queue.alone is one:
                     queue.alone = None
                 queue.running -= 1
+                self._free_slots += 1
                 del self.running[one.key]
                 self._update_ready(queue)
             before, now = now, clock.monotonic()
@@ -287,15 +279,23 @@ class MessageDispatcher:
         self.start_ready()
         self._on_room()
 
-    def _next(self) -> _ListenerQueue | None:
-        """The queue whose turn it is."""
+    def _start_next(self) -> tuple[_ListenerQueue, ShardConsumer, MessageClaim] | None:
+        """Give a slot to the first message of the queue whose turn it is."""
         if self._free_slots <= 0:
             return None
         while self._ready:
             queue = self._ready.popleft()
             queue.is_ready = False
             if queue.may_start:
-                return queue
+                consumer, one = queue.waiting.popleft()
+                self._waiting -= 1
+                self._free_slots -= 1
+                queue.running += 1
+                if one.entry.received.suspicion == SUSPECT:
+                    queue.alone = one
+                self._update_ready(queue)
+                self.running[one.key] = consumer
+                return queue, consumer, one
         return None
 
     def _is_clean(self, task: asyncio.Task[Any]) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from coordq import clock
@@ -35,12 +35,12 @@ class HeldMessages:
         self._empty.set()
         claim_table.mark_extended(shard, self._answered_s)
 
-    def update(self, *, settled: Iterable[ReceivedEntry], taken: Iterable[ReceivedEntry]) -> None:
+    def update(self, *, settled: Iterable[ReceivedEntry], taken: Sequence[ReceivedEntry]) -> None:
         """Note what a call to Redis has settled and taken."""
         self._answered_s = clock.monotonic()
         for received in settled:
             self._entries.pop(id(received), None)
-        self._entries.update((id(received), received) for received in taken)
+        self._entries.update(zip(map(id, taken), taken, strict=True))
         if self._entries:
             self._empty.clear()
         else:

@@ -26,7 +26,6 @@ PROCESS_GROUP: Final = ":"
 GAP_TOPIC: Final = "bus.gap"
 """Tells any listener of events that some were missed. It is not stored, so it cannot be parked."""
 
-_matches = lru_cache(maxsize=4096)(matches)
 L = TypeVar("L", Listener, RegisteredListener)
 
 
@@ -44,6 +43,7 @@ class ListenerGroups:
             self.routes[one.name] = listener_route(one)
         self.settings = [_group(name, members) for name, members in self.listeners.items()]
         self.versions = [group_version(one, self._registered(one.name)) for one in self.settings]
+        self.own_listener = lru_cache(maxsize=4096)(self._own_listener)
         self._locks: dict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._live: dict[tuple[int, str], tuple[float, list[list[RegisteredListener]]]] = {}
         """By shard and group: when its versions were requested, and their listeners."""
@@ -54,9 +54,9 @@ class ListenerGroups:
             for one in self.listeners[group]
         ]
 
-    def own_listener(self, group: str, message: Message) -> Listener | None:
+    def _own_listener(self, group: str, channel: str, kind: str) -> Listener | None:
         """The listener of this child that takes a message of a group."""
-        return _listener_for(self.listeners[group], group, message)
+        return _listener_for(self.listeners[group], group, channel, kind)
 
     async def other_route(
         self, shard: int, group: str, message: Message, *, tried: Collection[str]
@@ -73,18 +73,21 @@ class ListenerGroups:
                     began,
                     await self._engine.run(get_listeners(shard, group)),
                 )
-        found = (_listener_for(one, group, message) for one in self._live[shard, group][1])
+        found = (
+            _listener_for(one, group, message.channel, message.kind)
+            for one in self._live[shard, group][1]
+        )
         return next((one.route for one in found if one and one.route not in tried), "")
 
 
-def _listener_for(listeners: Sequence[L], group: str, message: Message) -> L | None:
+def _listener_for(listeners: Sequence[L], group: str, channel: str, kind: str) -> L | None:
     if group[0] == "@":
-        return find_listener(listeners, message.kind)
+        return find_listener(listeners, kind)
     for one in listeners:
         for pattern in one.patterns:
-            if _matches(pattern, message.channel):
+            if matches(pattern, channel):
                 return one
-    return listeners[0] if listeners and message.channel == GAP_TOPIC else None
+    return listeners[0] if listeners and channel == GAP_TOPIC else None
 
 
 def _group_name(one: Listener, consumer: str) -> str:

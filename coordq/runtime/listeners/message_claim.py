@@ -38,6 +38,8 @@ class ReceivedEntryState:
     received: ReceivedEntry
     left: int
     """How many of its messages have not ended."""
+    taken_s: float = 0.0
+    """When it was received, in monotonic seconds."""
     verdict: str = "a"
     delay_ms: int = 0
     reason: str = ""
@@ -65,8 +67,6 @@ class MessageClaim:
     key: str
     """Identifies this run among all of the process."""
     shard: int = 0
-    queued_s: float = 0.0
-    """When it was given to the dispatcher, in monotonic seconds."""
     waits: int = 0
     """For how many things its handler waits now; see `blocking_waits.waiting`."""
     replies: int = 0

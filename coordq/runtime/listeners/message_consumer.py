@@ -184,26 +184,30 @@ class MessageConsumer:
     # -- from a message to its settlement ------------------------------------------------------
 
     def _begin(self, consumer: ShardConsumer, taken: Sequence[ReceivedEntry]) -> None:
+        now = clock.monotonic()
         for received in taken:
             if self._open:
-                self._dispatch(consumer, received)
+                self._dispatch(consumer, received, now)
             else:
                 consumer.settle("r", received)
         self._dispatcher.start_ready()
 
-    def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry) -> None:
+    def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry, now: float) -> None:
         """Queue an entry's messages for their listener, or leave them to another consumer."""
         messages = _messages_in(consumer.shard, received)
         if not messages:
             consumer.settle("d", received, reason=UNREADABLE)
-        entry = ReceivedEntryState(received, len(messages))
+        entry = ReceivedEntryState(received, len(messages), now)
+        group = self._stand_ins.own_group(received.group)
         for nth, message in enumerate(messages):
-            listener = self.groups.own_listener(self._stand_ins.own_group(received.group), message)
-            if self._is_duplicate_broadcast(received.group, message):
+            listener = self.groups.own_listener(group, message.channel, message.kind)
+            if group != received.group and self._is_duplicate_broadcast(received.group, message):
                 self._end_message(consumer, entry, "a")
-            elif why := self._refusal(received, message):
+            elif (message.sender or received.suspicion) and (
+                why := self._refusal(received, message)
+            ):
                 self._refusals.start(self._give_up(consumer, entry, message, why))
-            elif _is_system_turn(message) and not (listener and listener.kind):
+            elif message.turn and message.kind in SYSTEM and not (listener and listener.kind):
                 # joins and leaves are only for those who listen to them
                 self._end_message(consumer, entry, "a")
             elif listener is None:
@@ -409,11 +413,6 @@ def _messages_in(shard: int, received: ReceivedEntry) -> Sequence[Message]:
         return (received.message(),) if plain else tuple(read_messages(shard, received))
     except READ_ERRORS:
         return ()
-
-
-def _is_system_turn(message: Message) -> bool:
-    """Whether a message is a notice of the session itself, such as a join."""
-    return message.turn > 0 and message.kind in SYSTEM
 
 
 def _reason(outcome: TaskOutcome) -> str:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from itertools import count
 from typing import Final
 
 from coordq import clock
-from coordq.bus.listener_registry import RENEW_S, GroupVersion, register_listeners
+from coordq.bus.listener_registry import RENEW_S, GroupVersion, register_listeners, renew_listeners
 from coordq.bus.receive import extend_consumer
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
@@ -22,6 +23,8 @@ from coordq.runtime.worker.child_process import ChildPhase, ChildProcess
 from coordq.runtime.worker.ipc import Message
 
 RETRY_S: Final = 1.0
+FULL_EVERY: Final = 30
+"""One in so many renewals registers all groups anew, which keeps their keys from expiring."""
 LATE_MAX_S: Final = 15.0
 """A child is late after half of its shortest visibility timeout, or after so many seconds."""
 CHECKS: Final = 4
@@ -51,28 +54,34 @@ class ListenerHeartbeat:
     async def renew(self, shard: int) -> None:
         """Renew the memberships on a shard, for ever. The task heartbeat reports outages."""
         pause_s = RENEW_S
-        while True:
+        for number in count(1):
             await asyncio.sleep(pause_s)
             pause_s = RETRY_S
             with suppress(CoordqError, TimeoutError):
                 async with asyncio.timeout(RENEW_S):
-                    await self._update(shard)
+                    await self._leave_unused(shard)
+                    await self._renew(shard, full=number % FULL_EVERY == 0)
                 pause_s = RENEW_S
 
-    async def _update(self, shard: int) -> None:
-        for version in sorted(self._joined[shard]):
-            if any(version in wanted for wanted in self._versions.values()):
-                await self._engine.run(register_listeners(shard, self._worker, version, "renew"))
-            else:
-                self._joined[shard].discard(version)  # if the call fails, its lease expires
-                await self._engine.run(register_listeners(shard, self._worker, version, "leave"))
+    async def _renew(self, shard: int, *, full: bool) -> None:
+        versions = sorted(self._joined[shard])
+        if versions and not full:
+            others = await self._engine.run(renew_listeners(shard, self._worker, versions))
+            versions = [one for one in versions if one.group in others]
+        for version in versions:
+            await self._engine.run(register_listeners(shard, self._worker, version, "renew"))
+
+    async def _leave_unused(self, shard: int) -> None:
+        for version in self._joined[shard].difference(*self._versions.values()):
+            self._joined[shard].discard(version)  # if the call fails, its lease expires
+            await self._engine.run(register_listeners(shard, self._worker, version, "leave"))
 
     async def leave(self) -> None:
         """Leave all groups, if Redis answers."""
 
         async def leave_all() -> None:
             for shard in range(self._engine.shards):
-                await self._update(shard)
+                await self._leave_unused(shard)
 
         self._versions.clear()
         await last_call(leave_all(), "the worker could not leave its consumer groups", log=_log)

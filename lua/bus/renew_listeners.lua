@@ -1,0 +1,24 @@
+--[[
+bus/renew_listeners: renews a worker's membership in all its groups that have one version only, as nearly always.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  worker    its name
+ARGV[2...]         for each of its groups:
+         group, version
+
+Returns  {group, ...}: the others, which need bus/register_listeners; that costs six times as many commands
+]]
+-- first, as Redis allows it at maxmemory
+redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
+--- @include lib/clock
+--- @include lib/group_versions
+local others, moment = {}, string.format('%.0f', now + LEASE_MS)
+for at = 2, #ARGV, 2 do
+  local group = ARGV[at]
+  if redis.call('HLEN', KEYS[1] .. 'bus:group-versions:' .. group) ~= 1
+    or redis.call('ZADD', members_key(group, ARGV[at + 1]), 'XX', 'CH', moment, ARGV[1]) == 0 then
+    others[#others + 1] = group
+  end
+end
+return others
