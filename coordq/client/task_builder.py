@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from itertools import count
 from typing import Any
-from zlib import crc32
 
 from coordq.errors import InvalidArguments, InvalidOption
-from coordq.ids import new_id, shard_of
+from coordq.ids import new_id
 from coordq.work.enqueue import TaskRequest
-from coordq.work.options import TaskTemplate
 from coordq.work.payload import dump_args
+from coordq.work.shards.placement import check_given_id, shard_of_task
 from coordq.work.templates import TaskTemplateCache
 
 Item = (
@@ -24,25 +22,25 @@ class TaskBuilder:
 
     def __init__(self, shards: int) -> None:
         self.shards = shards
-        self._turn = count()
         self._templates = TaskTemplateCache()
 
     def build(
-        self, name: str, args: Any, options: dict[str, Any], *, mailbox: str = ""
+        self, name: str, args: Any, options: dict[str, Any], *, mailbox: str = "", near: str = ""
     ) -> TaskRequest:
-        """Builds the request for one task. Raises InvalidInput and its subclasses."""
+        """Builds the request for one task. Raises InvalidInput and its subclasses.
+
+        near: the id of a task whose shard it shares, if it can.
+        """
         if not options:
             template = self._templates.get_default(name)
             if self.shards == 1:
                 return TaskRequest(new_id(0), template, dump_args(name, args), mailbox)
         else:
             template = self._templates.get(name, options)
-        task_id = options.get("id") or new_id(self._shard(template))
-        if shard_of(task_id) >= self.shards:
-            raise InvalidOption(
-                f"id={task_id!r} is of shard {shard_of(task_id)}; there are {self.shards}.",
-                option="id",
-            )
+        if task_id := options.get("id"):
+            check_given_id(task_id, template.spec, self.shards)
+        else:
+            task_id = new_id(shard_of_task(template.spec, self.shards, near=near))
         return TaskRequest(task_id, template, dump_args(name, args), mailbox)
 
     def build_many(self, items: Iterable[Item], options: dict[str, Any]) -> list[TaskRequest]:
@@ -63,19 +61,6 @@ class TaskBuilder:
                 return self.build(name, args, {**options, **_check_options(options_of_item)})
             case _:
                 raise _invalid_item(item)
-
-    def _shard(self, template: TaskTemplate) -> int:
-        """Returns the shard for a task.
-
-        Equal unique keys, and tasks of one limit, share a shard; others take turns.
-        """
-        if self.shards == 1:
-            return 0
-        if template.spec.unique:
-            return crc32(template.spec.unique.encode()) % self.shards
-        if template.spec.limits:
-            return crc32(template.spec.limits[0].encode()) % self.shards
-        return next(self._turn) % self.shards
 
 
 def split_item(item: Item) -> tuple[str, Any, Mapping[str, Any]]:

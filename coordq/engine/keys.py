@@ -313,6 +313,51 @@ def limit_waiting(root: str, slot: str) -> str:
     return f"{root}limit-waiting:{slot}"
 
 
+def limit_remote(root: str, slot: str) -> str:
+    """Tasks of other shards that a limit has refused: ZSET, expires; shard 0 only."""
+    return f"{root}limit-remote:{slot}"
+
+
+def limit_invited(root: str, slot: str) -> str:
+    """Tasks whose turn it is at a limit of several shards: ZSET, expires."""
+    return f"{root}limit-invited:{slot}"
+
+
+def limit_refused(root: str, slot: str) -> str:
+    """Exists when shard 0 has just refused a task for this limit: STRING, expires."""
+    return f"{root}limit-refused:{slot}"
+
+
+def permit(root: str, task_id: str) -> str:
+    """What a task of another shard holds of its limits: STRING; shard 0 only."""
+    return f"{root}permit:{task_id}"
+
+
+def permit_request(root: str, task_id: str) -> str:
+    """A task's open request for a permit: STRING, expires, see lua/lib/shared_limits.lua."""
+    return f"{root}permit-request:{task_id}"
+
+
+def outbox(root: str, target: str) -> str:
+    """Messages for another shard: ZSET, see lua/lib/outbox.lua."""
+    return f"{root}outbox:{target}"
+
+
+def outboxes(root: str) -> str:
+    """Shards for which there are messages: SET."""
+    return f"{root}outboxes"
+
+
+def outbox_markers(root: str) -> str:
+    """Wakes a worker to pass on messages to another shard: ZSET."""
+    return f"{root}outbox-markers"
+
+
+def outbox_numbers(root: str) -> str:
+    """The last message that was sent, and the last one applied from each shard: HASH."""
+    return f"{root}outbox-numbers"
+
+
 def limits_with_waiting(root: str) -> str:
     """Slots of limits that tasks wait for: SET."""
     return f"{root}limits-with-waiting"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
@@ -95,6 +95,8 @@ class ClaimResult:
     """Changes when the SET at `routes_key` does."""
     claimed_ms: int = 0
     """When they were claimed, by Redis's clock; 0: nothing was."""
+    permit_requests: Sequence[bytes] = ()
+    """Tasks that need a permit before they are claimed: see `shards.permits`."""
 
 
 def join_routes(routes: Iterable[str]) -> str:
@@ -148,7 +150,9 @@ def _total_left_ms(lines: bytes) -> int | None:
     return int(last) if last.isdigit() else None
 
 
-def read_claim_result(granted: list[bytes], wait_ms: int, more: int, routes: int) -> ClaimResult:
+def read_claim_result(
+    granted: list[bytes], wait_ms: int, more: int, routes: int, requests: Sequence[bytes] = ()
+) -> ClaimResult:
     """Read what work/claim and work/finish return about claims."""
     return ClaimResult(
         tuple(read_claim(granted[at], granted[at + 1]) for at in range(0, len(granted), 2)),
@@ -156,6 +160,7 @@ def read_claim_result(granted: list[bytes], wait_ms: int, more: int, routes: int
         more == 1,
         routes,
         _granted_ms(granted[1]) if granted else 0,
+        requests or (),
     )
 
 

@@ -77,8 +77,8 @@ def finish(
 
 
 def _read(reply: Any) -> FinishResult:
-    verdicts, granted, wait_ms, more, routes = reply
+    verdicts, *claimed = reply
     return FinishResult(
         tuple(verdict.decode() for verdict in verdicts),
-        read_claim_result(granted, wait_ms, more, routes),
+        read_claim_result(*claimed),
     )

@@ -136,7 +136,7 @@ def set_queue_options(
 ) -> Call[Queue]:
     """Set options of a queue on one shard, by the names of its fields; None: leave it unchanged.
 
-    Limits are divided by `shards`. The reply is this shard's part of the queue.
+    Each shard gets its part of a bound, at least 1. The reply is this shard's part of the queue.
     Raises InvalidOption, InvalidName.
     """
     check_name("queue", name)
@@ -144,8 +144,9 @@ def set_queue_options(
     args: list[str | int] = [name]
     for key in _ARGUMENT_ORDER:
         value = chosen.get(key)
-        divided = value is not None and value > 0 and key in _SETTINGS
-        args.append("" if value is None else max(1, -(-value // shards)) if divided else value)
+        if value and key in _SETTINGS:
+            value = max(1, value // shards + (shard < value % shards))
+        args.append("" if value is None else value)
     return Call(
         "work/set_queue_options", shard, tuple(args), lambda flat: read_queue(name, flat, -1)
     )

@@ -3,6 +3,7 @@ lib/limit_slots: keeps the state of limits: who holds a slot, what was spent, wh
 
 HASH limits: name -> "<rate> <period_us> <burst> <b bucket | s sliding window> <concurrency>
 <q queue | o cancel-oldest | n cancel-newest | s skip> <budget> <budget_ms> <the definition as JSON>"; 0: none.
+On several shards the window's letter is a capital: the limit is shared, see lib/shared_limits.
 A task counts against the limits in its option l, "<limit>" or "<limit>:<key>", and always against
 queue:<queue>, task:<name> and tenant:<tenant>. Each of these texts is a slot name with its own state. The limit
 that applies to it has the same name, or else the name before its first colon.
@@ -23,6 +24,7 @@ starts does not hold up others.
 
 Nearly every script includes this and few calls need it, so its functions are made on first use.
 ]]
+--- @include lib/outbox
 local limits_module = nil
 
 local function get_limits()
@@ -31,6 +33,7 @@ local function get_limits()
   local STRICT, FOR_EVER = 35184372088832, 9007199254740992
   local definitions, pauses, any_pause, limits = {}, {}, nil, { FOR_EVER = FOR_EVER }
   limits_module = limits
+  limits.is_shard_0 = string.sub(KEYS[1], -4) == '.0}:'
 
   local function key(kind, slot) return KEYS[1] .. kind .. slot end
 
@@ -56,12 +59,14 @@ local function get_limits()
 
   local function read_limit(text)
     local rate, period, burst, window, concurrency, policy, budget, budget_ms = string.match(text,
-      '^(%d+) (%d+) (%d+) (%l) (%d+) (%l) ([%d.]+) (%d+) ')
+      '^(%d+) (%d+) (%d+) (%a) (%d+) (%l) ([%d.]+) (%d+) ')
     if not rate then return false end
     local limit = {
-      rate = tonumber(rate), period_us = tonumber(period), window = window == 's', concurrency = tonumber(concurrency),
+      rate = tonumber(rate), period_us = tonumber(period), concurrency = tonumber(concurrency),
+      window = window == 's' or window == 'S', is_shared = window == 'B' or window == 'S',
       policy = policy, budget = tonumber(budget), budget_ms = tonumber(budget_ms),
     }
+    limit.is_remote = limit.is_shared and not limits.is_shard_0
     if limit.rate > 0 then
       limit.step_us = limit.period_us / limit.rate
       -- how far ahead of its step a start may be: the burst, or else how late a claim may come
@@ -171,13 +176,14 @@ local function get_limits()
   end
 
   -- entries: {task, entry, ...}. wake_ms: when the first may run; FOR_EVER when a task must end first.
-  function limits.add_waiting(slot, entries, wake_ms)
+  -- again: they have waited here before, so there is no event.
+  function limits.add_waiting(slot, entries, wake_ms, again)
     local scored = {}
     for i = 1, #entries, 2 do
       local task = entries[i]
       scored[i], scored[i + 1] = waiting_rank(task, entries[i + 1]), entries[i + 1]
       change_counter(task.queue, 'parked', 1)
-      add_event(task.id, 'waiting-for-limit', task, slot)
+      if not again then add_event(task.id, 'waiting-for-limit', task, slot) end
     end
     limits.first_waiting = entries[1]
     for first = 1, #scored, 2000 do
@@ -210,6 +216,7 @@ local function get_limits()
   local function clean_up_if_empty(slot)
     if read_or_nil('ZCARD', key('limit-waiting:', slot)) ~= 0 then return false end
     redis.call('SREM', KEYS[1] .. 'limits-with-waiting', slot)
+    if (limits.get(slot) or {}).is_shared and redis.call('EXISTS', key('limit-remote:', slot)) == 1 then return true end
     if not read_or_nil('ZSCORE', KEYS[1] .. 'pauses', slot) then redis.call('ZREM', KEYS[1] .. 'due', 'l' .. slot) end
     return true
   end
@@ -217,8 +224,14 @@ local function get_limits()
   -- A ready task no longer waits for limits, because it has started or ended.
   function limits.remove_waiting(task)
     local plain, stamped = limits.entries_of(task)
-    for _, slot in ipairs(limits.slots_of(task)) do
-      if (read_or_nil('ZREM', key('limit-waiting:', slot), plain, stamped) or 0) > 0 then clean_up_if_empty(slot) end
+    local slots = limits.slots_of(task)
+    if not limits.is_shard_0 then slots[#slots + 1] = '~asking' end
+    for _, slot in ipairs(slots) do
+      if (read_or_nil('ZREM', key('limit-waiting:', slot), plain, stamped) or 0) > 0 then
+        clean_up_if_empty(slot)
+        local limit = limits.get(slot)
+        if limit and limit.is_remote and limit.policy ~= 'q' then send_to_shard(0, 'withdraw', task.id, slot) end
+      end
     end
   end
 
@@ -239,7 +252,8 @@ local function get_limits()
       if starts == 0 then return 0, next_ms end
       room, later = math.min(room, starts), math.min(later, next_ms)
     end
-    if limit.budget > 0 and first and not limits.fits_budget(slot, limit, limits.cost_of(first)) then
+    if limit.budget > 0 and (first or limit.is_shared)
+      and not limits.fits_budget(slot, limit, first and limits.cost_of(first) or 0) then
       return 0, limits.period_end(limit)
     end
     return room, later
@@ -285,6 +299,8 @@ local function get_limits()
     redis.call('LINSERT', key_of_list, 'AFTER', first[#first], entry)
   end
 
+  limits.push_by_age = push_by_age
+
   local function move_back(slot, amount)
     local popped, found = read_or_nil('ZPOPMIN', key('limit-waiting:', slot), amount) or {}, 0
     for i = #popped - 1, 1, -2 do -- the best one last, so that it finds its place quickly
@@ -292,14 +308,23 @@ local function get_limits()
       if task and task.state == 'q' then
         push_by_age(task, popped[i])
         change_counter(task.queue, 'invited', 1)
+        if (limits.get(slot) or {}).is_shared then limits.shared().invite(slot, task.id) end
         found = found + 1
       end
     end
     return #popped / 2, found
   end
 
+  function limits.shared()
+    if limits.shared_module then return limits.shared_module end
+--- @include lib/shared_limits
+    limits.shared_module = shared
+    return shared
+  end
+
   -- Puts waiting tasks that may run now back into their ready lists, the best ones first.
   function limits.wake(slot)
+    if slot == '~asking' or (limits.get(slot) or {}).is_shared then return limits.shared().wake(slot) end
     local best = read_or_nil('ZRANGE', key('limit-waiting:', slot), 0, 0)
     if not best or not best[1] then return end
     local first = load_record(string.sub(best[1], 1, 22))
@@ -332,16 +357,22 @@ local function get_limits()
     limits.wake(slot)
   end
 
-  -- Replaces the declared cost of a run by its real one; a lower one only counts within the same period.
+  -- extra: how much more a run cost than it had declared; less only counts within the same period.
+  function limits.correct_spent(slot, extra, started_ms)
+    local limit = limits.get(slot)
+    if not limit or limit.budget == 0 then return end
+    if limit.is_remote then
+      return send_to_shard(0, 'spend', slot, string.format('%.6f', extra), string.format('%.0f', started_ms))
+    end
+    local same = math.floor(now / limit.budget_ms) == math.floor(started_ms / limit.budget_ms)
+    if extra > 0 or same then limits.spend(slot, limit, extra) end
+    if extra < 0 and same then limits.wake(slot) end
+  end
+
+  -- Replaces the declared cost of a run by its real one.
   function limits.correct_cost(task, units)
-    local extra = units - limits.cost_of(task)
     for _, slot in ipairs(limits.slots_of(task)) do
-      local limit = limits.get(slot)
-      if limit and limit.budget > 0 then
-        local same = math.floor(now / limit.budget_ms) == math.floor(task.since / limit.budget_ms)
-        if extra > 0 or same then limits.spend(slot, limit, extra) end
-        if extra < 0 and same then limits.wake(slot) end
-      end
+      limits.correct_spent(slot, units - limits.cost_of(task), tonumber(task.since))
     end
   end
 
@@ -351,6 +382,7 @@ local function get_limits()
     local flags = string.gsub(task.flags, keep_paid and 'h' or '[hg]', '')
     task.flags = flags == '' and '-' or flags
     if not held then return end
+    if not limits.is_shard_0 then send_to_shard(0, 'release', task.id, string.format('%.0f', now_us)) end
     redis.call('ZREM', KEYS[1] .. 'due', 'h' .. task.id)
     for _, slot in ipairs(limits.slots_of(task)) do
       if read_or_nil('ZREM', key('slots:', slot), task.id) == 1 then limits.wake(slot) end
@@ -381,6 +413,7 @@ local function get_limits()
     limits.release(task, kind == 'l' or kind == 'p' or kind == 'h')
     if kind ~= 'k' then return kind end
     limits.pause(body, now + delay_ms)
+    limits.shared().spread_pause(body, now + delay_ms)
     return 'z'
   end
 

@@ -19,6 +19,8 @@ local function repair_due(member)
   if slot and (zset_has('pauses', slot) or redis.call('EXISTS', KEYS[1] .. 'limit-waiting:' .. slot) == 1) then
     return
   end
+  if slot and redis.call('EXISTS', KEYS[1] .. 'limit-remote:' .. slot) == 1 then return end
+  if string.find(member, '^[go]') then return end -- about a task of another shard; it ends by itself
   local task = load_record(string.sub(member, -22))
   local limit = #member > 22
   local alive = task and not string.find('sfc', task.state, 1, true)

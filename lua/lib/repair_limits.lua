@@ -9,7 +9,8 @@ local LIMIT_ENTRIES_MAX = 1000
 local function repair_limit_slots(slot)
   for _, id in ipairs(redis.call('ZRANGE', KEYS[1] .. 'slots:' .. slot, 0, LIMIT_ENTRIES_MAX - 1)) do
     local task = load_record(id)
-    if not (task and get_limits().has_flag(task, 'h') and (task.state == 'r' or task.state == 'q')) then
+    local has_permit = not task and zset_has('due', 'g' .. id) and get_limits().shared().load_permit(id)
+    if not has_permit and not (task and get_limits().has_flag(task, 'h') and (task.state == 'r' or task.state == 'q')) then
       report_problem(id, task, 'it held a slot of limit ' .. slot .. ' without running', 'freed', function()
         redis.call('ZREM', KEYS[1] .. 'slots:' .. slot, id)
         get_limits().wake(slot)
@@ -32,7 +33,7 @@ local function repair_slot_holder(task)
   if is_known then return end
   for _, slot in ipairs(get_limits().slots_of(task)) do
     local limit = get_limits().get(slot)
-    if limit and limit.concurrency > 0 then
+    if limit and not limit.is_remote and limit.concurrency > 0 then
       report_problem(task.id, task, 'limit ' .. slot .. ' did not count its slot', 'counted', function()
         redis.call('ZADD', KEYS[1] .. 'slots:' .. slot, tonumber(string.sub(task.id, 1, 9), 32) or 0, task.id)
       end)

@@ -98,6 +98,7 @@ local function repair_missing_entry(id)
   local list = ready_list_of(task)
   local key = KEYS[1] .. 'ready:' .. task.queue .. ':' .. list
   local entry = task.since ~= '0' and id .. encode_ms(tonumber(task.since)) or id
+  if zset_has('limit-waiting:~asking', entry) or zset_has('limit-waiting:~asking', id) then return end
   if redis.call('LPOS', key, entry) or entry ~= id and redis.call('LPOS', key, id) then return end
   report_problem(id, task, 'it was ready, but in no ready list', 'requeued', function()
     push_ready(task.queue, list, { entry })

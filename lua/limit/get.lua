@@ -33,7 +33,7 @@ local function all_slots()
     redis.call('SSCAN', KEYS[1] .. 'limits-with-waiting', 0, 'COUNT', MOST)[2],
   }) do
     for _, slot in ipairs(some) do
-      if not seen[slot] and #names < MOST then
+      if not seen[slot] and slot ~= '~asking' and #names < MOST then
         seen[slot] = true
         names[#names + 1] = slot
       end

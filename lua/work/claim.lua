@@ -11,11 +11,13 @@ ARGV[5]  queues    "queue queue ...", in order of preference
 ARGV[6]  served    " route route ... ": what the claimant can run, with a space at both ends; the first may be
                    #<code version>, see lib/reroute
 
-Returns  {{id, record, ...}, next_due_ms, more, routes}
+Returns  {{id, record, ...}, next_due_ms, more, routes[, {request, ...}]}
          record       with a total timeout it has one more line: the ms that are left of it
          next_due_ms  from now until something is due, -1 when nothing is scheduled
          more         1 when there may be more for this claimant right now
          routes       how many routes with requirements there are: when this changes, read them again
+         request      only on several shards: a task that needs a permit first, see lib/shared_limits; it counts
+                      towards want
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -42,6 +44,7 @@ local function claim()
   end
   if limits_module then next_due = limits_module.next_due(next_due, #reply > 0) end
   local wait_ms = next_due and math.max(0, math.floor(next_due - now)) or -1
-  return { reply, wait_ms, more, redis.call('SCARD', KEYS[1] .. 'routes') }
+  local requests = limits_module and limits_module.shared_module and limits_module.shared_module.requests
+  return { reply, wait_ms, more, redis.call('SCARD', KEYS[1] .. 'routes'), requests }
 end
 return claim()

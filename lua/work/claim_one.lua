@@ -11,7 +11,7 @@ ARGV[5]  version   as the caller saw it; -1 for any
 
 Returns  {"ok", id, record}
          {"conflict", state, version, worker}  it has changed
-         {"limited", slot}  that limit does not let it start now, see lib/limit_slots; nothing was changed
+         {"limited", slot}  that limit does not let it start now, or shard 0 decides on it; nothing was changed
          {"missing"}
          {"foreign"}  its record was not written by coordq
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
@@ -42,7 +42,7 @@ end
 redis.call('ZCARD', KEYS[1] .. 'lease')
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if get_limits().any_set() then
-  local slot = get_admission().find_refusal(task)
+  local slot = get_admission().find_refusal(task) or get_limits().shared().permit_slots(task)[1]
   if slot then return { 'limited', slot } end
   get_limits().remove_waiting(task)
   get_admission().charge(task)

@@ -18,7 +18,7 @@ ARGV[7...]         outcomes, each:
          body      JSON: the result (s), the error (t, f, c, h), the wait (p, see lib/suspend); k: a slot, see
                    lib/limit_slots
 
-Returns  {{verdict, ...}, {id, record, ...}, next_due_ms, more, routes}
+Returns  {{verdict, ...}, {id, record, ...}, next_due_ms, more, routes[, {request, ...}]}
          verdict   "ok" stored | "duplicate" stored before by this claim |
                    "stale" the claim is no longer held: nothing was changed |
                    "dependency-cycle", "senseless-wait" for p: the task is a dead letter instead
@@ -174,6 +174,7 @@ local function finish()
   flush_changes()
   if limits_module then next_due = limits_module.next_due(next_due, want == 0 or #reply > 0) end
   local wait_ms = next_due and math.max(0, math.floor(next_due - now)) or -1
-  return { verdicts, reply, wait_ms, more, want > 0 and redis.call('SCARD', KEYS[1] .. 'routes') or -1 }
+  local requests = limits_module and limits_module.shared_module and limits_module.shared_module.requests
+  return { verdicts, reply, wait_ms, more, want > 0 and redis.call('SCARD', KEYS[1] .. 'routes') or -1, requests }
 end
 return finish()

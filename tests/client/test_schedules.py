@@ -11,6 +11,7 @@ from coordq import Client, TaskState
 from coordq.errors import Conflict, InvalidOption, QueueFull, ReadOnly, ScheduleNotFound
 from coordq.ids import shard_of
 from coordq.work.schedules import store
+from coordq.work.shards.placement import shard_of_schedule
 
 
 def test_the_lifecycle_of_a_schedule(client: Client) -> None:
@@ -110,5 +111,5 @@ def test_many_schedules_are_all_listed(sharded_url: str) -> None:
         task = client.schedules.trigger(names[0])
 
         assert [view.name for view in client.schedules.list()] == names
-        assert shard_of(task.id) == store.shard_of_schedule(names[0], 4), "a schedule's own shard"
+        assert shard_of(task.id) == shard_of_schedule(names[0], 4), "a schedule's own shard"
         assert client.schedules.get(names[0]).runs[0].state is TaskState.READY

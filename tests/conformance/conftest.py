@@ -2,8 +2,8 @@
 
 A test that takes `engine_url` runs once for each: the fake, the embedded server (with the
 Valkey 9 of the wheel), a server (`redis-server` 7 or newer from PATH), a Valkey from PATH,
-a Cluster of three, and a Sentinel. An engine that is missing is skipped, with the
-reason. Choose some with `-k "cluster or sentinel"`.
+four shards on one server and on a Cluster of three, and a Sentinel.
+An engine that is missing is skipped, with the reason. Choose some with `-k "cluster or sentinel"`.
 
 Servers are shared by the whole run: isolate a test by its `namespace`.
 """
@@ -24,7 +24,7 @@ from tests.clusters import Cluster
 from tests.replicas import SentinelGroup
 from tests.servers import Server, binary_on_path
 
-ENGINES = ("fake", "embedded", "server", "valkey", "cluster", "sentinel")
+ENGINES = ("fake", "embedded", "server", "valkey", "shards", "cluster", "sentinel")
 REAL_ENGINES = ENGINES[1:]
 
 
@@ -84,6 +84,12 @@ def valkey_url() -> Iterator[str]:
         pytest.skip("no valkey-server on PATH")
     with Server(binary) as server:
         yield server.url
+
+
+@pytest.fixture
+def shards_url(redis_url: str) -> str:
+    """One server, four shards."""
+    return f"{redis_url}?shards=4"
 
 
 @pytest.fixture(scope="session")

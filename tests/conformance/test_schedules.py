@@ -9,6 +9,7 @@ import pytest
 from coordq.client.client import Client, connect
 from coordq.work.schedules import store
 from coordq.work.schedules.occurrences import choose_missed
+from coordq.work.shards.placement import shard_of_schedule
 from coordq.work.task import TaskState
 from tests.work.shard_client import ShardClient
 
@@ -23,7 +24,7 @@ def client(engine_url: str, namespace: str) -> Iterator[Client]:
 def test_an_occurrence_fires_once_and_its_outcome_is_recorded(client: Client) -> None:
     """A repeated call must not enqueue a second task."""
     client.schedules.add("s", "job", {"n": 1}, every=3600)
-    shard_index = store.shard_of_schedule("s", client.engine.shards)
+    shard_index = shard_of_schedule("s", client.engine.shards)
     shard = ShardClient(client.engine, shard_index)
     shard.execute("ZADD", shard.key("schedules"), shard.now_ms() - 5, "s")
     (view,) = client.engine.run(store.get_due_schedules(shard_index)).schedules

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 from coordq import clock
 from coordq.client.operations.flow_lookup import get
+from coordq.client.operations.limits import list_limits
 from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.client.operations.queues import read_stats
 from coordq.engine import keys
@@ -16,6 +18,7 @@ from coordq.work import queries
 from coordq.work.checkpoints import get_checkpoints
 from coordq.work.explain_dependencies import explain_suspended, explain_waiting
 from coordq.work.explain_task import explain_task as explain
+from coordq.work.limits.limit import encode_limit_name
 from coordq.work.task import Task, TaskState, read_task
 
 
@@ -32,6 +35,9 @@ def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
     if details.task.state is TaskState.SUSPENDED:
         (fields,) = yield get_checkpoints(shard_of(task_id), [task_id])
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
+    if shards > 1 and (wait := details.limit_wait):
+        (view,) = yield from list_limits(shards, encode_limit_name(wait.view.slot))
+        details = replace(details, limit_wait=replace(wait, view=view))
     seen = yield from read_stats(shards)
     shard = shard_of(task_id)
     stopped: bytes | None = yield RedisCommand(

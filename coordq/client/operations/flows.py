@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.client import arguments
@@ -22,6 +21,7 @@ from coordq.work.flow.plan import CALLBACKS_MAX, Edge, FlowPlan
 from coordq.work.flow.status import queries
 from coordq.work.flow.status.cause import causing_steps
 from coordq.work.flow.status.view import FlowView
+from coordq.work.shards.placement import shard_of_flow
 from coordq.work.task import Task, TaskState
 
 if TYPE_CHECKING:
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 FORMATS: Final = ("text", "mermaid", "svg")
 STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "cancelled")
-_TURN: Final = count()
 FLOWS: Final[CompletionKind[str]] = CompletionKind(
     "flow", queries.notify_on_completion, queries.read_completion, at_once=1
 )
@@ -46,7 +45,7 @@ def to_plan(flow: Flow | FlowPlan, shards: int) -> FlowPlan:
     plan = getattr(flow, "plan", None)
     if plan is None:
         raise InvalidFlow(f"{flow!r:.60} is not a flow: build one with coordq.Flow.")
-    made: FlowPlan = plan(next(_TURN) % shards)
+    made: FlowPlan = plan(shard_of_flow(shards))
     return made
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from coordq.client.operations.operation import Operation
+from coordq.client.operations.operation import Operation, chunks
 from coordq.errors import InvalidLimit, LimitNotFound
 from coordq.number_validation import is_number
 from coordq.work.limits import store
 from coordq.work.limits.limit import PERIOD_MAX_S, Limit, encode_limit_name
 from coordq.work.limits.store import LimitView
+from coordq.work.shards.placement import LIMITS_SHARD
 
 
 def set_limit(shards: int, made: Limit) -> Operation[LimitView]:
@@ -30,9 +31,12 @@ def _wake(shards: int, name: str) -> Operation[None]:
 
 def list_limits(shards: int, *slots: str) -> Operation[list[LimitView]]:
     """Reads these limits, or all that are set, paused or waited for."""
-    parts: list[LimitView] = []
-    for shard in range(shards):
+    parts: list[LimitView] = yield store.get_limits(LIMITS_SHARD, *slots)
+    known = {part.slot for part in parts}
+    for shard in range(1, shards):
         parts += yield store.get_limits(shard, *slots)
+    for some in chunks(sorted({part.slot for part in parts} - known)):
+        parts[:0] = yield store.get_limits(LIMITS_SHARD, *map(encode_limit_name, some))
     return store.merge_limits(parts)
 
 

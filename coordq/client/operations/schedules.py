@@ -18,6 +18,7 @@ from coordq.work.enqueue import EnqueueResult
 from coordq.work.schedules import occurrences, store
 from coordq.work.schedules.schedule import Schedule
 from coordq.work.schedules.store import FireResult, SchedulePage, ScheduleView
+from coordq.work.shards.placement import shard_of_schedule
 
 TIMING: Final = ("every_ms", "start_ms")
 SHOWN_MAX: Final = 10_000
@@ -28,7 +29,7 @@ NO_SUPERVISOR: Final = (
 
 
 def _read_schedule(shards: int, name: str) -> Operation[tuple[SchedulePage, ScheduleView | None]]:
-    shard = store.shard_of_schedule(check_name("schedule", name), shards)
+    shard = shard_of_schedule(check_name("schedule", name), shards)
     seen: SchedulePage = yield store.get_schedule(shard, name)
     return seen, seen.schedules[0] if seen.schedules else None
 
@@ -109,7 +110,7 @@ def add(
     may_replace: None allows it if both are schedules of the same task.
     Raises Conflict, InvalidSchedule.
     """
-    shard = store.shard_of_schedule(made.name, shards)
+    shard = shard_of_schedule(made.name, shards)
     while True:
         seen, old = yield from _read_schedule(shards, made.name)
         readable = None if old is None or old.problem else old
@@ -190,7 +191,7 @@ def pause(shards: int, name: str, *, paused: bool) -> Operation[ScheduleView]:
 
     Raises ScheduleNotFound.
     """
-    shard = store.shard_of_schedule(check_name("schedule", name), shards)
+    shard = shard_of_schedule(check_name("schedule", name), shards)
     while True:
         seen, view = yield from _known(shards, name)
         if view.paused == paused:
@@ -205,7 +206,7 @@ def trigger(shards: int, name: str) -> Operation[EnqueueResult]:
 
     Raises ScheduleNotFound, QueueFull, ReadOnly.
     """
-    shard = store.shard_of_schedule(check_name("schedule", name), shards)
+    shard = shard_of_schedule(check_name("schedule", name), shards)
     while True:
         _, view = yield from _known(shards, name)
         done: FireResult = yield store.run_schedule(view, shard=shard)
@@ -218,7 +219,7 @@ def delete_schedule(shards: int, name: str) -> Operation[None]:
     _, view = yield from _read_schedule(shards, name)
     if view is None:
         yield from _known(shards, name)
-    yield store.delete_schedule(store.shard_of_schedule(name, shards), name)
+    yield store.delete_schedule(shard_of_schedule(name, shards), name)
 
 
 def next_runs(shards: int, name: str, amount: int) -> Operation[list[datetime]]:

@@ -47,6 +47,7 @@ from coordq.runtime.executor.task_consumer import TaskConsumer, TaskConsumerCont
 from coordq.runtime.executor.task_runner import TaskRunner
 from coordq.runtime.executor.time_accounting import TimeAccounting
 from coordq.runtime.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
+from coordq.runtime.outbox_relay import deliver_all
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import ipc
 from coordq.runtime.worker.agent_counters import AgentCounterTable
@@ -299,7 +300,11 @@ class ChildMain:
         """Burst: wait until nothing is held and claims find nothing, then tell the parent."""
         while True:
             await self._slots.wait_until_empty()
-            got = [await consumer.probe() for consumer in self._consumers]
+            try:
+                got = [await deliver_all(self._engine)]  # a message may make a task ready
+            except CoordqError:
+                got = [-1]
+            got += [await consumer.probe() for consumer in self._consumers]
             if not any(got) and not self._slots.busy:
                 break
             if -1 in got:

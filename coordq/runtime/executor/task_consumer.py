@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -36,12 +36,15 @@ from coordq.runtime.worker.settings import CLAIMANTS
 from coordq.runtime.worker.shared_claim_table import SharedClaimTable
 from coordq.work.claim import ClaimRequest, ClaimResult, claim, read_route, routes_key
 from coordq.work.finish import OUTCOMES_MAX, FinishResult, TaskOutcome, finish
+from coordq.work.shards.permits import claim_permitted, grant_permits, refuse_all
 
 BLOCK_S: Final = 6.0
 """A wake-up may be lost, so every few seconds one child of a worker claims without one."""
 BLOCK_MAX_S: Final = 24.0
 """The longest time for a child to block: a dead connection is not noticed before."""
 LAST_CLAIM_S: Final = 2.0
+PERMITS_S: Final = 2.0
+"""How long to wait for permits: without shard 0, tasks that have no limit must still run."""
 SPLIT_MIN: Final = 8
 """A smaller batch is not worth splitting between two loops."""
 CHECK_S: Final = 0.2
@@ -189,10 +192,43 @@ class TaskConsumer:
             self._calling = False
             self._slots.release(reserved)
         self._start_claimed(claimed)
+        if claimed.permit_requests:
+            self._calling = True
+            try:
+                await self._claim_with_permits(connection, "a", claimed.permit_requests)
+            finally:
+                self._calling = False
         if claimed.routes_version != self._claim_filter.routes_version:
             await self._update_routes(connection, claimed.routes_version)
             return True
         return claimed.more
+
+    async def _claim_with_permits(
+        self, connection: DedicatedConnection, suffix: str, requests: Sequence[bytes]
+    ) -> None:
+        """Ask shard 0 whether limited tasks may start, and start those that may.
+
+        A request that gets no further is made again after a few seconds, by any worker.
+        """
+        reserved = self._slots.reserve(len(requests))
+        try:
+            verdicts = await self._get_permits(requests[:reserved])
+            request = self._claim_request(suffix, reserved)
+            claimed = await connection.run(claim_permitted(self.shard, request, verdicts))
+        except CoordqError as error:
+            await self._refusals.pause("claiming", error)
+            return
+        finally:
+            self._slots.release(reserved)
+        self._start_claimed(claimed)
+
+    async def _get_permits(self, requests: Sequence[bytes]) -> list[bytes]:
+        try:
+            async with asyncio.timeout(PERMITS_S):
+                return await self._context.engine.run(grant_permits(requests))
+        except (CoordqError, TimeoutError) as error:
+            _log.warning("limited tasks wait for shard 0: %s", str(error) or "it does not answer")
+            return refuse_all(requests)
 
     async def _update_routes(self, connection: DedicatedConnection, version: int) -> None:
         members = await connection.execute("SMEMBERS", routes_key(self._root))
@@ -290,6 +326,11 @@ class TaskConsumer:
         self._free_slots(batch, finished)
         claims = self._start_claimed(finished.claimed) if finished is not None and want else -1
         if finished is not None and want:
+            if requests := finished.claimed.permit_requests:
+                await self._claim_with_permits(connection, suffix, requests)
+                claims += len(requests)
+            if finished.claimed.more and requests and self._slots.free:
+                self._request_claim()
             version = finished.claimed.routes_version
             if version != self._claim_filter.routes_version:
                 await self._update_routes(connection, version)

@@ -23,6 +23,8 @@ from coordq.engine.call import Call
 from coordq.fleet.spawner_registry import reply_to_command
 from coordq.runtime.executor.time_accounting import trimmed
 from coordq.runtime.health_server import HealthServer
+from coordq.runtime.outbox_relay import OutboxRelay, deliver_all
+from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import agent_counters, reload, remote_commands
 from coordq.runtime.worker.agent_registrar import AgentRegistrar
 from coordq.runtime.worker.burst import Burst
@@ -135,6 +137,8 @@ class Worker:
         for shard in range(self._engine.shards):
             self._loops.start(self._heartbeat.run(shard))
             self._loops.start(self._listeners.renew(shard))
+            if self._engine.shards > 1:
+                self._loops.start(OutboxRelay(self._engine, shard).run())
             self._loops.start(
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
@@ -161,6 +165,7 @@ class Worker:
         away = self._heartbeat.silent_s() > self._settings.beat_s + LAST_CALLS_S
         await self._child_pool.wait_until_released(REDIS_TIMEOUT_S if away else LAST_CALLS_S)
         await self._loops.close()
+        await last_call(deliver_all(self._engine), "messages for other shards remain", log=_log)
         await self._health.close()
         await self._schedules.flush()
         await self._registrar.unregister()

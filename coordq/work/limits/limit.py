@@ -151,11 +151,6 @@ class Limit(JSONFields):
     def __post_init__(self) -> None:
         _check_limit(self)
 
-    @property
-    def is_sharded(self) -> bool:
-        """Whether it is divided among the shards; if not, one shard keeps it, with its tasks."""
-        return self.name.partition(":")[0] in IMPLICIT_LIMITS
-
     def non_default_settings(self) -> dict[str, Any]:
         """The settings that differ from their defaults."""
         given = ((at.name, getattr(self, at.name)) for at in fields(self)[1:])
@@ -164,17 +159,16 @@ class Limit(JSONFields):
 
     def to_redis(self, shards: int = 1) -> str:
         """Its value in HASH limits, on each of so many shards."""
-        shards_of_limit = shards if self.is_sharded else 1
         rate, period_s = self.rate or (0, 0)
         budget, budget_s = self.budget or (0, 0)
         parts = (
-            -int(-rate // shards_of_limit),
+            int(rate),
             round(period_s * 1e6),
-            -(-self.burst // shards_of_limit),
-            WINDOWS[self.window],
-            -(-self.concurrency // shards_of_limit),
+            self.burst,
+            WINDOWS[self.window].upper() if shards > 1 else WINDOWS[self.window],
+            self.concurrency,
             ON_CONFLICT[self.on_conflict],
-            format_decimal(budget / shards_of_limit),
+            format_decimal(budget),
             round(budget_s * 1000),
             json.dumps(self.non_default_settings(), separators=(",", ":")),
         )

@@ -9,12 +9,12 @@ from urllib.parse import unquote
 from coordq.engine.call import Call
 from coordq.json_fields import JSONFields
 from coordq.stored_data import read_each
-from coordq.work.limits.limit import Limit, read_limit
+from coordq.work.limits.limit import UNIQUE_KEY_LIMIT, Limit, read_limit
 
 
 @dataclass(frozen=True, slots=True)
 class LimitView(JSONFields):
-    """The settings and the state of a limit, or of one of its keys; summed over shards."""
+    """The settings and the state of a limit, or of one of its keys, for all shards."""
 
     slot: str
     """`limit` or `limit:key`."""
@@ -60,7 +60,7 @@ def read_limit_view(reply: list[Any]) -> LimitView:
 
 
 def merge_limits(parts: list[LimitView]) -> list[LimitView]:
-    """Combine the parts that the shards hold, sorted by name."""
+    """Combine the parts that the shards hold, those of shard 0 first; sorted by name."""
     views: dict[str, LimitView] = {}
     for part in parts:
         old = views.get(part.slot)
@@ -69,6 +69,8 @@ def merge_limits(parts: list[LimitView]) -> list[LimitView]:
 
 
 def _add(one: LimitView, other: LimitView) -> LimitView:
+    if one.slot.partition(":")[0] != UNIQUE_KEY_LIMIT:  # shard 0 has its state
+        return replace(one, waiting=one.waiting + other.waiting)
     pauses = (one.paused_ms, other.paused_ms)
     waits = [
         part.next_start_ms
@@ -80,9 +82,7 @@ def _add(one: LimitView, other: LimitView) -> LimitView:
         limit=one.limit or other.limit,
         paused_ms=None if None in pauses else max(filter(None, pauses), default=0),
         running=one.running + other.running,
-        spent=one.spent + other.spent,
         waiting=one.waiting + other.waiting,
-        tokens=None if one.tokens is None else one.tokens + (other.tokens or 0),
         next_start_ms=min(waits, default=one.next_start_ms),
     )
 

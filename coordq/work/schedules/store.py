@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple
-from zlib import crc32
 
 from coordq.engine.call import Argument, Call
 from coordq.errors import CoordqError
@@ -18,11 +17,6 @@ from coordq.work.schedules.schedule import Schedule, read_schedule
 from coordq.work.task import BY_LETTER, TaskState
 
 PAGE: Final = 100
-
-
-def shard_of_schedule(name: str, shards: int) -> int:
-    """The shard that holds a schedule and all its runs."""
-    return crc32(name.encode()) % shards
 
 
 @dataclass(frozen=True, slots=True)

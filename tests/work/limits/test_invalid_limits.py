@@ -136,15 +136,15 @@ def test_a_limit_can_be_written_and_read() -> None:
     assert read_limit("x", b'0 0 0 b 0 q 0 0 {"rate": 7}') is None
 
 
-def test_implicit_limits_are_divided_among_shards() -> None:
-    """The others are complete on the shard to which all their tasks go."""
+def test_limits_are_not_divided_among_shards() -> None:
+    """Each shard knows the whole limit, and that it shares it."""
     shared, whole = (
         make_limit("queue:q", rate="10/s", concurrency=3),
         make_limit("api", concurrency=3),
     )
 
-    assert shared.to_redis(4).startswith("3 1000000 0 b 1 q 0 0 ")
-    assert whole.to_redis(4).startswith("0 0 0 b 3 q 0 0 ")
+    assert shared.to_redis(4).startswith("10 1000000 0 B 3 q 0 0 ")
+    assert whole.to_redis(4).startswith("0 0 0 B 3 q 0 0 ")
     assert isinstance(shared, Limit)
 
 

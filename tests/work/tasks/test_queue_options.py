@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -41,6 +42,8 @@ def test_limits_are_divided_among_shards(shard: ShardClient) -> None:
     )
 
     assert (queue.max_backlog, queue.resume_at, queue.max_bytes) == (3, 1, 251)
+    parts = [set_queue_options(at, "default", shards=4, max_backlog=10) for at in range(4)]
+    assert [shard.run(replace(call, shard=0)).max_backlog for call in parts] == [3, 3, 2, 2]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,92 @@
+"""Passes the messages of one shard on to the others. See lua/lib/outbox.lua.
+
+Every worker does so. A relay keeps no state, so any number may work on the same messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from functools import partial
+from typing import Final
+
+from coordq import clock
+from coordq.background_tasks import BackgroundTasks
+from coordq.client.operations.run_operation import run_operation_async
+from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError
+from coordq.runtime.redis_outages import RefusalBackoff
+from coordq.work.shards.outbox import deliver
+
+CHECK_S: Final = 2.0
+"""How often a relay looks for messages that another one has left when it died."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+async def deliver_all(engine: AsyncEngine, *sources: int) -> int:
+    """Pass on the messages of these shards, by default of all; returns how many there were."""
+    amount = 0
+    for source in sources or range(engine.shards):
+        for target in await _targets(engine, source):
+            amount += await run_operation_async(engine, deliver(source, target))
+    return amount
+
+
+async def _targets(engine: AsyncEngine, source: int) -> list[int]:
+    if engine.shards == 1:
+        return []
+    key = keys.outboxes(keys.root(engine.namespace, source))
+    return _read_shards(engine, await engine.execute(source, "SMEMBERS", key))
+
+
+def _read_shards(engine: AsyncEngine, members: list[bytes]) -> list[int]:
+    return [int(one) for one in members if one.isdigit() and int(one) < engine.shards]
+
+
+class OutboxRelay:
+    """The relay of one shard. A target that is unreachable does not hold up the others."""
+
+    def __init__(self, engine: AsyncEngine, source: int) -> None:
+        self._engine = engine
+        self._source = source
+        self._pending: dict[int, asyncio.Event] = {}
+        self._senders = BackgroundTasks()
+
+    async def run(self) -> None:
+        """Pass messages on as they come, for ever."""
+        engine, refusals, check_at = self._engine, RefusalBackoff(_log), 0.0
+        markers = keys.outbox_markers(keys.root(engine.namespace, self._source))
+        connection = await engine.dedicated(self._source)
+        try:
+            while True:
+                try:
+                    if clock.monotonic() >= check_at:
+                        check_at = clock.monotonic() + CHECK_S
+                        self._wake(await _targets(engine, self._source))
+                    if reply := await connection.block("BZPOPMIN", markers, timeout_s=CHECK_S):
+                        self._wake(_read_shards(engine, [reply[1]]))
+                    refusals.logged = False
+                except CoordqError as error:
+                    await refusals.pause(f"reading the outbox of shard {self._source}", error)
+        finally:
+            await self._senders.close()
+            await connection.close()
+
+    def _wake(self, targets: list[int]) -> None:
+        for target in targets:
+            if target not in self._pending:
+                self._pending[target] = asyncio.Event()
+                self._senders.keep_running(partial(self._send, target))
+            self._pending[target].set()
+
+    async def _send(self, target: int) -> None:
+        pending, refusals = self._pending[target], RefusalBackoff(_log)
+        while await pending.wait():
+            pending.clear()
+            try:
+                await run_operation_async(self._engine, deliver(self._source, target))
+                refusals.logged = False
+            except CoordqError as error:
+                await refusals.pause(f"passing messages to shard {target}", error)

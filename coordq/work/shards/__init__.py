@@ -1,0 +1,1 @@
+"""What lets tasks and limits work across shards."""

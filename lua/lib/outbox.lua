@@ -1,0 +1,24 @@
+--[[
+lib/outbox: sends messages to other shards, which a script cannot reach.
+
+A message is stored together with the change that causes it. Workers and supervisors pass it on with shard/read_outbox
+and shard/apply_messages, so it takes effect once and in order, whichever of them dies.
+
+  ZSET outbox:<shard>  messages as JSON, [number, kind, argument, ...], all text; scored by their number
+  SET outboxes         shards that have messages here
+  ZSET outbox-markers  the same shards until a worker takes them; workers block on it
+  HASH outbox-numbers  sent: the last number that was given out; <shard>: the last one that was applied from there
+
+A number is max(last + 1, now in microseconds), so it grows even when a failover lost the last one.
+]]
+-- to: the number of a shard, or the id of one of its tasks.
+local function send_to_shard(to, ...)
+  local shard = string.format('%d', type(to) == 'string' and tonumber(string.sub(to, 10, 11), 32) or to)
+  local last = tonumber(redis.call('HGET', KEYS[1] .. 'outbox-numbers', 'sent') or 0) or 0
+  local number = string.format('%.0f', math.max(last + 1, now_us))
+  redis.call('HSET', KEYS[1] .. 'outbox-numbers', 'sent', number)
+  redis.call('ZADD', KEYS[1] .. 'outbox:' .. shard, number, cjson.encode({ number, ... }))
+  if redis.call('SADD', KEYS[1] .. 'outboxes', shard) == 1 then
+    redis.call('ZADD', KEYS[1] .. 'outbox-markers', now, shard)
+  end
+end
