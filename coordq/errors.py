@@ -93,10 +93,6 @@ class InvalidCondition(InvalidFlow):
     """A condition cannot be parsed. Correct it. Facts: condition, and the position in it."""
 
 
-class CrossShardDependency(InvalidInput):
-    """A task depends on one of another shard. Put both into one flow. Facts: ids."""
-
-
 class SpawnKeyReused(InvalidInput):
     """A key of `ctx.spawn` was repeated with other arguments. Use another key. Facts: key, id."""
 

@@ -343,6 +343,16 @@ def outbox(root: str, target: str) -> str:
     return f"{root}outbox:{target}"
 
 
+def remote_waits(root: str, task_id: str) -> str:
+    """Tasks of other shards that a task waits for: HASH, see lua/lib/remote_waits.lua."""
+    return f"{root}remote-waits:{task_id}"
+
+
+def probed(root: str, visit: str) -> str:
+    """A search for cycles across shards has been at a task: STRING, expires."""
+    return f"{root}probed:{visit}"
+
+
 def outboxes(root: str) -> str:
     """Shards for which there are messages: SET."""
     return f"{root}outboxes"

@@ -86,7 +86,9 @@ class OutboxRelay:
         while await pending.wait():
             pending.clear()
             try:
-                await run_operation_async(self._engine, deliver(self._source, target))
+                await run_operation_async(
+                    self._engine, deliver(self._source, target, until_empty=True)
+                )
                 refusals.logged = False
             except CoordqError as error:
                 await refusals.pause(f"passing messages to shard {target}", error)

@@ -46,6 +46,19 @@ def as_spawn(
     return dataclasses.replace(call, script="work/spawn", args=(request, *call.args), read=read)
 
 
+def announce_spawn(claim_key: str, child: SpawnRequest, task_id: str) -> Call[str | None]:
+    """The call on the parent's shard that comes first when the child belongs to another one.
+
+    The reply is None, or the id of a child that an earlier run made on the parent's shard under
+    this key. It raises as that of `as_spawn`.
+    """
+
+    def read(reply: Any) -> str | None:
+        return None if reply[0] == b"elsewhere" else reply[1][1:].decode()
+
+    return as_spawn(Call("", shard_of(claim_key), ("wait",), read), claim_key, child, task_id)
+
+
 def keep_tasks(claim_key: str, ids: Sequence[str]) -> Call[bool]:
     """Keep up to 500 tasks while the claim's task can run again. False: the claim is lost."""
     return Call("work/keep_tasks", shard_of(claim_key), (claim_key, *ids), bool)

@@ -29,7 +29,8 @@ Returns  {"ok"}    also for what an earlier call did: steps and edges that exist
                    changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 
-A parent that has ended counts at once. Only waiting tasks can be given a parent, or be part of a cycle.
+A parent that has ended counts at once. Only waiting tasks can be given a parent, or be part of a cycle. The
+parent of a new task may be on another shard, see lib/remote_waits; if it does not exist, it counts as cancelled.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -97,7 +98,8 @@ local function new_edges(edges)
   for _, edge in ipairs(edges) do
     local parent, child = load_once(edge.parent), load_once(edge.child)
     local made = edge.n ~= '?' and child -- with its child, by an earlier call
-    if not made and not parent and not is_new[edge.parent] then return nil, { 'unknown', edge.parent } end
+    local is_remote = edge.n ~= '?' and staged == '' and parent == false and is_on_other_shard(edge.parent)
+    if not (made or parent or is_new[edge.parent] or is_remote) then return nil, { 'unknown', edge.parent } end
     if not child and not is_new[edge.child] then return nil, { 'unknown', edge.child } end
     if not made and child and not is_new[edge.parent] then
       for _, text in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. edge.parent, 0, -1)) do
@@ -191,6 +193,10 @@ end
 -- Stores the edges of one parent. Those of a parent that has ended are added to `at_once`.
 local function add_edges(parent, texts, at_once)
   local task = known[parent]
+  if task == false then
+    for _, text in ipairs(texts) do get_waits().add_remote(parent, text) end
+    return
+  end
   local over = task and string.find(ENDED, task.state, 1, true)
   if not over or option(task, 'f') then
     for first = 1, #texts, 2000 do

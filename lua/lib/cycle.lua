@@ -9,13 +9,15 @@ lib/suspend includes this and makes it on first use; others find find_path there
 ]]
 local CYCLE_TASKS_MAX = 50000
 
--- Calls each(child) for the ids that wait for the end of a task.
+-- Calls each(child, is_remote) for the ids that wait for the end of a task.
 local function each_child(id, text, each)
   local task = text and parse_record(text)
   for child in string.gmatch(task and option(task, 'e') or '', '([^,]+)') do each(string.sub(child, 1, 22)) end
   local alternative = task and option(task, 'k')
   if alternative then each(alternative) end
-  for _, edge in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. id, 0, -1)) do each(string.sub(edge, 1, 22)) end
+  for _, edge in ipairs(redis.call('LRANGE', KEYS[1] .. 'children:' .. id, 0, -1)) do
+    each(string.sub(edge, 1, 22), string.sub(edge, 25, 25) == '@')
+  end
 end
 
 local function load_texts(ids)
@@ -31,13 +33,22 @@ end
 -- Returns the ids on a path from one of `targets` (a set) to `from`, each waiting for the next, with both ends; nil
 -- when none of them waits for `from`. Gives up, with nil, after CYCLE_TASKS_MAX tasks: the supervisor's detector of
 -- stuck flows will report such a cycle. extra: id -> ids of children by edges that are not written yet, if any.
-local function find_path(from, targets, extra)
+-- on_remote(child, path): called for a child of another shard, with the path from its parent to `from`.
+local function find_path(from, targets, extra, on_remote)
   local came_from, distance, tasks_seen, found = { [from] = '' }, { from }, 0, nil
+  local function extend(path, at)
+    while at ~= '' do
+      path[#path + 1] = at
+      at = came_from[at]
+    end
+    return path
+  end
   while #distance > 0 and tasks_seen < CYCLE_TASKS_MAX do
     local next_distance = {}
     tasks_seen = tasks_seen + #distance
     for at, text in ipairs(load_texts(distance)) do
-      local function visit(child)
+      local function visit(child, is_remote)
+        if is_remote then return on_remote and on_remote(child, extend({}, distance[at])) end
         if targets[child] and not found then found = { child, distance[at] } end
         if came_from[child] then return end
         came_from[child] = distance[at]
@@ -49,11 +60,5 @@ local function find_path(from, targets, extra)
     if found then break end
     distance = next_distance
   end
-  if not found then return nil end
-  local path, at = { found[1] }, found[2]
-  while at ~= '' do
-    path[#path + 1] = at
-    at = came_from[at]
-  end
-  return path
+  return found and extend({ found[1] }, found[2])
 end

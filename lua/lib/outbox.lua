@@ -22,3 +22,8 @@ local function send_to_shard(to, ...)
     redis.call('ZADD', KEYS[1] .. 'outbox-markers', now, shard)
   end
 end
+
+local function is_on_other_shard(id)
+  local shard = tonumber(string.sub(id, 10, 11), 32)
+  return shard ~= nil and shard ~= tonumber(string.match(KEYS[1], '(%d+)}:$'))
+end

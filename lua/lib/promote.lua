@@ -8,6 +8,7 @@ Members of ZSET due, scored in milliseconds:
   z<id>     its wait ends
   h<id>     it loses the limit slots that it kept for a restart
   g<id>     its permit is checked, see lib/shared_limits
+  o<id>     it asks other shards again for the tasks that it waits for, see lib/remote_waits
   l<slot>   tasks that wait for a limit may run
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
@@ -98,6 +99,8 @@ local function run_due()
       get_limits().handle_due(string.sub(members[i], 2))
     elseif kind == 'g' then
       get_limits().shared().check_permit(id)
+    elseif kind == 'o' then
+      get_waits().check_remote(id, task)
     elseif kind == 'c' then
       cancel_unneeded(id, function(other_id) seen[other_id] = true end)
     elseif kind == 'r' then

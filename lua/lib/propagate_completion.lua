@@ -366,6 +366,15 @@ local function make_flows()
     flows.end_flow(flow)
   end
 
+  -- Fires an edge from a task of another shard. ended: see lib/edge_rules.
+  function flows.fire_remote(id, ended, text)
+    resolver.fire_edges({ resolver.parse_edge(text, { id = id, ended = ended, flow = '' }) })
+    resolver.write_released()
+    flows.propagate()
+  end
+
+  flows.ending_of = resolver.ending_of
+
   -- New tasks: those in `free` wait for nothing; `ended`: edges from tasks that have ended, {task, text}.
   function flows.add_tasks(flow, free, ended)
     local edges, start = {}, { id = flow, ended = 's', flow = flow }

@@ -42,6 +42,8 @@ local function repair_wait_for_tasks(task, wait)
           get_waits().add_child(other, task.id .. 'aw')
         end)
       end
+    elseif redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. task.id, id) == 1 then
+      open = open + 1
     elseif redis.call('HEXISTS', KEYS[1] .. 'edge-progress', id) == 1 then
       propagating = propagating + 1
     end
@@ -107,7 +109,7 @@ end
 local function repair_orphan(subject)
   local id, edges, parents = string.match(subject, '^(%w+) (%d+) ?(.*)$')
   local task = id and load_record(id)
-  if not task or task.state ~= 'w' then return end
+  if not task or task.state ~= 'w' or redis.call('EXISTS', KEYS[1] .. 'remote-waits:' .. id) == 1 then return end
   if (option(task, 'E') or 'x') ~= 'x' then return end -- a callback waits for its flow
   local facts = redis.pcall('HMGET', KEYS[1] .. 'flow:' .. (option(task, 'f') or ''), 'state', 'firing')
   -- a retry propagates the ends of succeeded tasks again, page by page
@@ -141,6 +143,7 @@ end
 local function repair_leftover(kind, what)
   return function(id)
     local owned = redis.call('EXISTS', KEYS[1] .. 't:' .. id, KEYS[1] .. 'flow:' .. id) > 0
+    if kind == 'spawned:' and is_on_other_shard(id) then return end
     if owned or redis.call('EXISTS', KEYS[1] .. kind .. id) == 0 then return end
     report_problem(id, nil, what, 'deleted', function() redis.call('UNLINK', KEYS[1] .. kind .. id) end)
   end
@@ -148,7 +151,7 @@ end
 
 local function repair_needs(id)
   if redis.call('EXISTS', KEYS[1] .. 't:' .. id) == 1 or zset_has('due', 's' .. id) then return end
-  if redis.call('EXISTS', KEYS[1] .. 'needs:' .. id) == 0 then return end
+  if redis.call('EXISTS', KEYS[1] .. 'needs:' .. id) == 0 or is_on_other_shard(id) then return end
   report_problem(id, nil, 'tasks were kept for a missing task', 'released', function() get_retention().review(id) end)
 end
 

@@ -208,7 +208,12 @@ local function make_edge_resolver(count_for_flow)
         local tree = redis.call('HGET', KEYS[1] .. 'pending-parents:' .. edge.child, 'c' .. edge.n)
         if tree and not condition_holds(tree, edge.parent.outcome) then edge.effect = 'neutral' end
       end
-      list[#list + 1] = edge
+      if string.sub(edge.n, 1, 1) == '@' then -- see lib/remote_waits
+        send_to_shard(edge.child, 'ended', string.sub(edge.n, 2), edge.child, edge.parent.ended)
+        if edge.policy == 'w' then edge.parent.is_handled = true end
+      else
+        list[#list + 1] = edge
+      end
     end
     fire_singles(singles, counted)
     count_edges(counted)

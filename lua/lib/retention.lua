@@ -15,7 +15,10 @@ released what it needed: others may still read its outcome, but it cannot be req
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
 records in its hands any more: WORK_MAX tasks in a call, and the due member s<id> continues.
+
+A task of another shard is listed in the same keys, on both shards; messages of lib/outbox keep them in step.
 ]]
+--- @include lib/outbox
 local retention_module = nil
 
 local function result_ttl_ms(task)
@@ -71,7 +74,7 @@ local function get_retention()
     local holders = has_flag(task, 'r') and redis.pcall('ZRANGE', key('needed-by:', id), 0, 4) or {}
     for _, holder in ipairs(holders) do
       local other = load_record(holder)
-      if other and not has_ended(other) then return 'task ' .. holder, true end
+      if other and not has_ended(other) or not other and is_on_other_shard(holder) then return 'task ' .. holder, true end
     end
     return holders[1] and 'task ' .. holders[1] or state and 'flow ' .. option(task, 'f'), false
   end
@@ -106,6 +109,12 @@ local function get_retention()
   -- Keeps task `id` and its fallbacks for `holder`, a record that was just read. is_child: it is cancelled with it.
   function retention.need(holder, id, is_child)
     write_flag(holder, 'd')
+    if id and is_on_other_shard(id) then
+      if redis.call('ZADD', key('needed-by:', id), 'NX', is_child and 0 or 1, holder.id) == 1 then
+        redis.call('RPUSH', key('needs:', holder.id), id)
+      end
+      return send_to_shard(id, 'keep', id, holder.id)
+    end
     for _ = 1, 100 do
       local task = id and id ~= holder.id and load_record(id)
       if not task or redis.call('ZADD', key('needed-by:', id), 'NX', is_child and 0 or 1, holder.id) == 0 then return end
@@ -125,7 +134,9 @@ local function get_retention()
   end
 
   local function cancel_child(parent, id, cancel)
-    local child = tonumber(redis.pcall('ZSCORE', key('needed-by:', id), parent.id) or 1) == 0 and load_record(id)
+    if tonumber(redis.pcall('ZSCORE', key('needed-by:', id), parent.id) or 1) ~= 0 then return end
+    if is_on_other_shard(id) then return send_to_shard(id, 'cancel-child', id, parent.id) end
+    local child = load_record(id)
     if not child then return end
     if not has_ended(child) then
       add_flag(child, 'c')
@@ -134,6 +145,8 @@ local function get_retention()
     if has_flag(child, 'u') then write_flag(child, 'c') end -- it waited for a child that an earlier page has cancelled
     if has_flag(child, 'd') then retention.cancel_children(child) end
   end
+
+  retention.cancel_child = cancel_child
 
   -- Cancels a page of children. Returns whether none is left. A parent that was retried since keeps the rest.
   local function cancel_page(task, cancel)
@@ -158,7 +171,7 @@ local function get_retention()
     local size = math.max(1, math.floor(budget / 2)) -- the other half is for their reviews
     for _, id in ipairs(redis.pcall('LPOP', key('needs:', holder), size) or {}) do
       redis.pcall('ZREM', key('needed-by:', id), holder)
-      retention.review(id)
+      if is_on_other_shard(id) then send_to_shard(id, 'forget', holder) else retention.review(id) end
       budget = budget - 1
     end
     return (tonumber(redis.pcall('LLEN', key('needs:', holder))) or 0) == 0

@@ -7,7 +7,19 @@ that another task with the child's unique key is an error, and does not count as
 
 HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It lives until the parent has succeeded or
 its record goes, whatever becomes of the children: see lib/retention.
+
+A child whose unique key belongs to another shard takes the same call twice. On the parent's shard it checks the claim,
+notes the child, sends the message `spawning` and returns {"elsewhere"}. On the child's shard it makes the child. There
+the field parent of spawned:<parent> stands for the parent: "running", or "cancelled" once that message has come.
 ]]
+-- Returns the parent of a claim that is held.
+local function find_parent(member)
+  local id = string.sub(member, 1, 22)
+  if not is_on_other_shard(id) then return redis.call('ZSCORE', KEYS[1] .. 'lease', member) and load_record(id) end
+  local state = redis.call('HGET', KEYS[1] .. 'spawned:' .. id, 'parent')
+  return state and { id = id, flags = state == 'cancelled' and 'dx' or 'd' }
+end
+
 -- Takes away the record of a child that was cancelled with its parent, so that it can be made anew. Returns that record.
 local function take_cancelled_child(id)
   local child = load_record(id)
@@ -36,12 +48,19 @@ end
 local function spawn_child(request, create)
   local member, id, mode, strict, digest, name = string.match(request, '^(%S+) (%S+) ([ad])(!?) (%S+) (.*)$')
   local parent_id = string.sub(member, 1, 22)
-  local parent = redis.call('ZSCORE', KEYS[1] .. 'lease', member) and load_record(parent_id)
+  local parent = find_parent(member)
   if not parent then return { 'stale' } end
   if string.find(parent.flags, 'x', 1, true) then return { 'cancelled' } end
   local key = KEYS[1] .. 'spawned:' .. parent_id
   local first_digest, first = string.match(redis.call('HGET', key, 'k:' .. name) or '', '^(%S+) (%S+)$')
   if first and first_digest ~= digest then return { 'different', first } end
+  if is_on_other_shard(first or id) then
+    if first and first ~= id then return { 'different', first } end
+    redis.call('HSET', key, 'k:' .. name, digest .. ' ' .. id)
+    get_retention().need(parent, id, mode == 'a')
+    send_to_shard(id, 'spawning', parent_id)
+    return { 'elsewhere' }
+  end
   local old = first == id and take_cancelled_child(id)
   if first and not old then return { 'ok', first == id and '+' or '=' .. first } end
   local success, reply = pcall(create)
@@ -51,6 +70,6 @@ local function spawn_child(request, create)
   if reply[1] ~= 'ok' or reply[2] == '-' or holder and strict ~= '' then return reply end
   redis.call('HSET', key, 'k:' .. name, digest .. ' ' .. (holder or id))
   -- read again: it has a new flag if the child waits for it
-  get_retention().need(load_record(parent_id), mode == 'a' and (holder or id), not holder)
+  get_retention().need(load_record(parent_id) or parent, mode == 'a' and (holder or id), not holder)
   return reply
 end

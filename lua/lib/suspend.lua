@@ -7,7 +7,8 @@ it is the key. The result goes to the field w:<id>, and the handler is run again
 step of a flow that only waits has no handler: its option w says for what (a, or s:<signal>, percent-encoded), and
 the result ends it; if nothing comes within its option y, it fails. What resumes a suspended task:
 
-  tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them
+  tasks     an edge "<id>aw" in children:<task> of each that has not ended; the field open counts them.
+            For those of other shards see lib/remote_waits
   approval  work/resolve_approval
   signal    work/send_signal, which finds the task in ZSET signal-waiters:<signal>; or lib/kept_signals
   time      due member z<id>, which is also the timeout of the other waits; the field until says when
@@ -15,6 +16,7 @@ the result ends it; if nothing comes within its option y, it fails. What resumes
 Nearly every script includes this and few calls need it, so it is made on first use.
 ]]
 --- @include lib/checkpoints
+--- @include lib/outbox
 
 local function make_waits()
 --- @include lib/cycle
@@ -23,6 +25,14 @@ local function make_waits()
   local NO_EDGE = string.rep('0', 22) .. 'ai'
   local NOTHING_CAME = '{"value":null}'
   local waits = { find_path = find_path, keep_signal = keep_signal, take_signal = take_signal }
+--- @include lib/remote_waits
+
+  -- Returns the error of a task whose wait would close a cycle.
+  function waits.cycle_error(path)
+    local SHOWN_MAX = 20
+    local way = table.concat(path, ', which waits for ', 1, math.min(#path, SHOWN_MAX))
+    return { type = 'DependencyCycle', reason = 'dependency-cycle', path = path, message = 'it would wait for ' .. way }
+  end
 
   -- Returns a stored wait, or nil when it is invalid.
   local function read_wait(text)
@@ -70,7 +80,13 @@ local function make_waits()
     if not option(task, 'f') then redis.call('ZREM', KEYS[1] .. 'waiting', task.id) end
     if wait and wait.kind == 'signal' then redis.call('ZREM', KEYS[1] .. 'signal-waiters:' .. wait.name, task.id) end
     if wait and wait.kind == 'tasks' and redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'open') == 1 then
-      for _, id in ipairs(wait.ids) do waits.remove_edge(id, task.id .. 'aw') end
+      for _, id in ipairs(wait.ids) do
+        if not is_on_other_shard(id) then
+          waits.remove_edge(id, task.id .. 'aw')
+        elseif waits.take_remote(id, task.id) then
+          send_to_shard(id, 'unwatch', id, task.id)
+        end
+      end
     end
     if has_checkpoint(task) then redis.call('HDEL', KEYS[1] .. 'checkpoint:' .. task.id, 'wait', 'until') end
   end
@@ -97,6 +113,7 @@ local function make_waits()
     local tasks, seen = {}, {}
     for at, text in ipairs(load_texts(ids)) do
       local task = not seen[ids[at]] and text and parse_record(text)
+      if not text and not seen[ids[at]] and is_on_other_shard(ids[at]) then task = { state = '?', is_remote = true } end
       seen[ids[at]] = true
       if task and not string.find('sfc', task.state, 1, true) then
         task.id = ids[at]
@@ -122,9 +139,13 @@ local function make_waits()
       targets[other.id] = true
       waiting = waiting or string.find('wp', other.state, 1, true) or other.id == task.id
     end
-    local path = waiting and (targets[task.id] and { task.id, task.id } or find_path(task.id, targets))
+    local path = waiting and (targets[task.id] and { task.id, task.id }
+      or find_path(task.id, targets, nil, waits.probe_sender('')))
     if path then return 'dependency-cycle', path end
-    for _, other in ipairs(open) do waits.add_child(other, task.id .. 'aw') end
+    for _, other in ipairs(open) do
+      local edge = task.id .. 'aw'
+      if other.is_remote then waits.add_remote(other.id, edge) else waits.add_child(other, edge) end
+    end
     save_checkpoint(task, 'open', #open)
     return 'waits'
   end

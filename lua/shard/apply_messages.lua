@@ -18,18 +18,82 @@ Returns  {applied, {problem, ...}}
 --- @include lib/make_ready
 --- @include lib/finalize_task
 --- @include lib/promote
+local PROBED_MS = 60000
 local handlers = {}
 
-function handlers.cancel(id, reason)
+local function has_ended(task) return string.find('sfc', task.state, 1, true) end
+local function is_waiting(task) return task and (task.state == 'w' or task.state == 'p') end
+
+-- Waits: see lib/remote_waits
+
+-- Returns a task, or the last of its alternatives that has taken over.
+local function load_current(id)
   local task = load_record(id)
-  if task and not string.find('sfc', task.state, 1, true) then cancel_task(task, reason) end
+  for _ = 1, 100 do
+    local other = task and task.state == 'f' and option(task, 'k')
+    other = other and load_record(other)
+    if not other or not string.find(other.flags, 'v', 1, true) then break end
+    task = other
+  end
+  return task
 end
+
+-- again: "1" when the edge should be there already.
+function handlers.watch(parent, child, policy, again)
+  local task, edge = load_current(parent), child .. 'a' .. policy .. '@' .. parent
+  if not task or has_ended(task) then
+    return send_to_shard(child, 'ended', parent, child, task and get_flows().ending_of(task) or 'c')
+  end
+  if again == '1' and redis.call('LPOS', KEYS[1] .. 'children:' .. task.id, edge) then return end
+  get_waits().add_child(task, edge)
+  if is_waiting(task) then get_waits().probe_sender('')(child, { task.id }) end
+end
+
+function handlers.unwatch(parent, child) get_waits().remove_edge(parent, child .. 'aw@' .. parent) end
+
+function handlers.ended(parent, child, ended)
+  local edge = get_waits().take_remote(parent, child)
+  if edge then get_flows().fire_remote(parent, ended, edge) end
+end
+
+-- behind: ids, each of which waits for the next; `child` waits for the first, and the search began at the last.
+function handlers.probe(child, behind, search)
+  local origin = string.sub(behind, -22)
+  if redis.call('HEXISTS', KEYS[1] .. 'remote-waits:' .. child, string.sub(behind, 1, 22)) == 0 then return end
+  if not is_waiting(load_record(child)) then return end
+  if not redis.call('SET', KEYS[1] .. 'probed:' .. search .. origin .. child, 1, 'NX', 'PX', PROBED_MS) then return end
+  local path = child == origin and { child }
+    or get_waits().find_path(child, { [origin] = true }, nil, get_waits().probe_sender(' ' .. behind, search))
+  local task = path and load_record(origin)
+  if not is_waiting(task) then return end
+  table.remove(path, 1)
+  for id in string.gmatch(behind, '%w+') do path[#path + 1] = id end
+  remove_from_backlog(task)
+  end_task(task, 'f', cjson.encode(get_waits().cycle_error(path)), 'dependency-cycle')
+end
+
+-- What a task of another shard needs or has spawned: see lib/retention and lib/spawn
+
+function handlers.keep(id, holder) get_retention().need({ id = holder, flags = 'd' }, id, false) end
+
+function handlers.forget(holder)
+  redis.call('UNLINK', KEYS[1] .. 'spawned:' .. holder)
+  get_retention().review(holder)
+end
+
+function handlers.spawning(parent) redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'running') end
+
+handlers['cancel-child'] = function(id, parent)
+  redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'cancelled')
+  get_retention().cancel_child({ id = parent }, id, cancel_task)
+end
+
+-- Limits: the others are in lib/shared_limits
 
 handlers['give-way'] = function(id, slot)
   local task = load_record(id)
-  if not task or task.state ~= 'q' then
-    return handlers.cancel(id, 'limit ' .. slot .. ' gave its slot to another task')
-  end
+  if not task or has_ended(task) then return end
+  if task.state ~= 'q' then return cancel_task(task, 'limit ' .. slot .. ' gave its slot to another task') end
   remove_from_backlog(task)
   end_task(task, 'c', reason_json('gave-way', 'limit ' .. slot .. ' had no slot for it'), 'gave-way')
 end

@@ -89,11 +89,7 @@ local function finish()
     local verdict, path = get_waits().suspend(task, timeout_ms, body)
     if verdict == 'ok' then return 'ok' end
     local error = { type = 'InvalidWait', reason = verdict, message = 'its wait could never end' }
-    if verdict == 'dependency-cycle' then
-      local SHOWN_MAX = 20
-      local way = table.concat(path, ', which waits for ', 1, math.min(#path, SHOWN_MAX))
-      error = { type = 'DependencyCycle', reason = verdict, path = path, message = 'it would wait for ' .. way }
-    end
+    if verdict == 'dependency-cycle' then error = get_waits().cycle_error(path) end
     end_task(task, 'f', cjson.encode(error), verdict)
     return verdict
   end

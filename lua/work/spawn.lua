@@ -11,6 +11,7 @@ Returns  what these two return, or, with nothing changed:
          {"stale"}          the claim is no longer held
          {"cancelled"}      the parent is being cancelled
          {"different", id}  the key belongs to this child, which has another name or other arguments
+         or {"elsewhere"}: pass on the outbox to the child's shard, and make the same call there; see lib/spawn
 ]]
 --- @include lib/clock
 --- @include lib/record

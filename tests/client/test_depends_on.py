@@ -7,7 +7,7 @@ import pytest
 import coordq
 from coordq import Client, Flow
 from coordq.engine import keys
-from coordq.errors import CrossShardDependency, InvalidOption, TaskCancelled, TaskNotFound
+from coordq.errors import InvalidOption, TaskCancelled, TaskNotFound
 from tests.client.manual_worker import claim_task, claim_tasks, fail, succeed
 
 
@@ -91,17 +91,15 @@ def test_a_task_with_a_succeeded_dependency_is_ready_at_once(client: Client) -> 
     assert len(claim_tasks(client)) == 1
 
 
-def test_tasks_of_two_shards_cannot_wait_for_each_other(sharded_url: str) -> None:
-    """No script can see both; a flow has all its tasks on one."""
+def test_a_task_joins_the_shard_of_its_first_dependency(sharded_url: str) -> None:
+    """That saves messages between shards. A missing task is noticed on any shard."""
     with coordq.connect(sharded_url) as client:
-        ids = [coordq.new_id(0), coordq.new_id(1)]
-        with pytest.raises(CrossShardDependency, match="2 shards") as caught:
-            client.tasks.enqueue("job", depends_on=ids)
-        assert (caught.value.code, caught.value.exit_code) == ("cross-shard-dependency", 2)
-        assert caught.value.facts["ids"] == ids
         first = client.tasks.enqueue("job", id=coordq.new_id(2))
 
         assert client.tasks.enqueue("job", depends_on=[first]).id[9:11] == first.id[9:11]
+        for shard in (1, 9):
+            with pytest.raises(TaskNotFound):
+                client.tasks.enqueue("job", depends_on=[first, coordq.new_id(shard)])
 
 
 def test_invalid_dependencies_are_refused(client: Client) -> None:

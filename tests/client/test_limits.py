@@ -14,6 +14,7 @@ from coordq.errors import InvalidLimit, LimitNotFound
 from coordq.ids import shard_of
 from coordq.work.claim import claim
 from tests.work.shard_client import claim_request
+from tests.work.shards.sharded_namespace import ShardedNamespace
 
 
 def claim_all(client: Client) -> list[Any]:
@@ -83,12 +84,12 @@ def test_tasks_of_one_limit_go_to_one_shard(sharded_url: str) -> None:
 
 
 def test_shards_share_the_limit_of_a_queue(sharded_url: str) -> None:
-    """Each shard enforces its share, and `get` adds them up."""
+    """Shard 0 counts for all, and `get` adds up those that wait."""
     with coordq.connect(sharded_url) as client:
         client.limits.set("queue:default", concurrency=8)
         client.tasks.enqueue_many([("job", {})] * 40)
 
-        assert len(claim_all(client)) == 8
+        assert len(ShardedNamespace(client).claim_all()) == 8
         view = client.limits.get("queue:default")
         assert (view.running, view.waiting) == (8, 32)
         assert view.limit is not None

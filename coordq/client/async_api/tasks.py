@@ -95,9 +95,19 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def _enqueue_after(
         self, name: str, args: Mapping[str, Any] | None, options: dict[str, Any]
     ) -> EnqueueResult:
-        result = await self._engine.run(dependencies.after(self._builder, name, args, options))
+        (result,) = await self._enqueue_many_after([(name, args)], options)
         enqueue.check_replicated([result])
         return result
+
+    async def _enqueue_many_after(
+        self, items: Iterable[Item], options: dict[str, Any]
+    ) -> builtins.list[EnqueueResult]:
+        options = dependencies.with_ids(options)
+        calls = dependencies.after_many(self._builder, items, options)
+        await self._run(dependencies.check_remote(calls, options[dependencies.OPTION]))
+        results = await self._engine.run_many(calls)
+        await self._run(dependencies.register_remote(calls, options[dependencies.OPTION]))
+        return results
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
         result = await self._batcher.get().add(request)
@@ -117,8 +127,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         confirmed. `depends_on` holds for all items.
         """
         if dependencies.OPTION in options:
-            calls = dependencies.after_many(self._builder, items, options)
-            results = await self._engine.run_many(calls)
+            results = await self._enqueue_many_after(items, options)
         else:
             requests = self._builder.build_many(items, options)
             batches = tasks.batches(requests, self._shards)

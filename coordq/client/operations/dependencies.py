@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
+from coordq.client.operations.operation import Operation
 from coordq.client.task_builder import Item, TaskBuilder, split_item
 from coordq.engine.call import Call
 from coordq.engine.replication import replicated
-from coordq.errors import CrossShardDependency, InvalidOption
-from coordq.ids import is_id, new_id, shard_of
+from coordq.errors import InvalidOption, RedisUnreachable
+from coordq.ids import is_id, shard_of
 from coordq.work.enqueue import EnqueueResult, TaskRequest
 from coordq.work.flow.plan import Edge
 from coordq.work.flow.store import add_dependent_task
 from coordq.work.options import to_seconds
+from coordq.work.queries import get_task
+from coordq.work.shards.outbox import deliver
+from coordq.work.shards.placement import check_shards_exist
 
 OPTION: Final = "depends_on"
 _INCOMPATIBLE: Final = {
@@ -39,8 +44,8 @@ def after(
             )
     parents = _ids(options[OPTION])
     delay_ms = math.ceil(to_seconds("delay", options.get("delay", 0)) * 1000)
-    shard = _shard(parents, own.get("id"))
-    request = builder.build(name, args, {**own, "id": own.get("id") or new_id(shard)})
+    check_shards_exist(parents, builder.shards)
+    request = builder.build(name, args, own, near=parents[0])
     return _call(request, parents, delay_ms)
 
 
@@ -51,6 +56,28 @@ def after_many(
     return [
         after(builder, name, args, {**options, **own}) for name, args, own in map(split_item, items)
     ]
+
+
+def with_ids(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the options with `depends_on` as a list of ids. Raises InvalidOption."""
+    return {**options, OPTION: _ids(options[OPTION])}
+
+
+def check_remote(calls: Sequence[Call[Any]], parents: Sequence[str]) -> Operation[None]:
+    """Raises TaskNotFound for a missing task of another shard, which the calls cannot see."""
+    shards = {call.shard for call in calls}
+    for one in parents:
+        if shards - {shard_of(one)}:
+            yield get_task(one)
+
+
+def register_remote(calls: Sequence[Call[Any]], parents: Sequence[str]) -> Operation[None]:
+    """Tells other shards of the new tasks now: a parent may expire before a worker does it."""
+    for shard in {call.shard for call in calls}:
+        for other in set(map(shard_of, parents)) - {shard}:
+            with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
+                yield from deliver(shard, other)
+                yield from deliver(other, shard)
 
 
 def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:
@@ -79,17 +106,3 @@ def _ids(given: Any) -> list[str]:
     if not found:
         raise InvalidOption(f"{OPTION} names no task: leave it out.", option=OPTION)
     return list(dict.fromkeys(found))
-
-
-def _shard(parents: list[str], own: Any) -> int:
-    """Returns the shard that all of them share. Raises CrossShardDependency."""
-    ids = [*parents, own] if isinstance(own, str) and is_id(own) else parents
-    shards = {shard_of(one) for one in ids}
-    if len(shards) > 1:
-        raise CrossShardDependency(
-            f"{OPTION}: these tasks live on {len(shards)} shards, and none can wait for one on "
-            "another: put them in a flow, or give them ids of one shard (coordq.new_id(shard)).",
-            option=OPTION,
-            ids=ids,
-        )
-    return shards.pop()

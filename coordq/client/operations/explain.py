@@ -92,12 +92,14 @@ def _behind(namespace: str, task: Task) -> Operation[list[tuple[str, str]]]:
     """
     if not task.spec.depends_on:
         return []
-    shard = shard_of(task.id)
-    root = keys.root(namespace, shard)
-    wanted = [keys.task(root, one) for one in task.spec.depends_on]
-    records: list[bytes | None] = yield RedisCommand(shard, ("MGET", *wanted))
+    records: dict[str, bytes | None] = {}
+    for shard in set(map(shard_of, task.spec.depends_on)):
+        ids = [one for one in task.spec.depends_on if shard_of(one) == shard]
+        wanted = [keys.task(keys.root(namespace, shard), one) for one in ids]
+        records |= zip(ids, (yield RedisCommand(shard, ("MGET", *wanted))), strict=True)
     found: list[tuple[str, str]] = []
-    for task_id, record in zip(task.spec.depends_on, records, strict=True):
+    for task_id in task.spec.depends_on:
+        record = records[task_id]
         if record is not None:
             before = read_task(task_id, record)
             found += [] if before.state.ended else [(f"{before.name} {task_id}", before.state)]

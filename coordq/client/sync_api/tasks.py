@@ -96,9 +96,19 @@ class TasksAPI(APIBase):
     def _enqueue_after(
         self, name: str, args: Mapping[str, Any] | None, options: dict[str, Any]
     ) -> EnqueueResult:
-        result = self._engine.run(dependencies.after(self._builder, name, args, options))
+        (result,) = self._enqueue_many_after([(name, args)], options)
         enqueue.check_replicated([result])
         return result
+
+    def _enqueue_many_after(
+        self, items: Iterable[Item], options: dict[str, Any]
+    ) -> builtins.list[EnqueueResult]:
+        options = dependencies.with_ids(options)
+        calls = dependencies.after_many(self._builder, items, options)
+        self._run(dependencies.check_remote(calls, options[dependencies.OPTION]))
+        results = self._engine.run_many(calls)
+        self._run(dependencies.register_remote(calls, options[dependencies.OPTION]))
+        return results
 
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
         result = self._batcher.get().add(request)
@@ -118,8 +128,7 @@ class TasksAPI(APIBase):
         confirmed. `depends_on` holds for all items.
         """
         if dependencies.OPTION in options:
-            calls = dependencies.after_many(self._builder, items, options)
-            results = self._engine.run_many(calls)
+            results = self._enqueue_many_after(items, options)
         else:
             requests = self._builder.build_many(items, options)
             batches = tasks.batches(requests, self._shards)

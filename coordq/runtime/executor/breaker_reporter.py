@@ -26,7 +26,6 @@ BLAMELESS: Final = (
     "input-not-found",
     "cancelled",
     "deadline",
-    "cross-shard-dependency",
 )
 """Reasons, up to a colon, that are the fault of the task or of its sender, not of the agent."""
 

@@ -23,7 +23,7 @@ from coordq.client.task_builder import TaskBuilder
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import CoordqError, StaleClaim, TaskCancelled
-from coordq.ids import child_id
+from coordq.ids import child_id, shard_of
 from coordq.runtime.executor.input_loader import read_records
 from coordq.work import checkpoints
 from coordq.work.enqueue import EnqueueResult, TaskRequest, enqueue
@@ -35,7 +35,9 @@ from coordq.work.flow.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import to_seconds
-from coordq.work.spawn import as_spawn, keep_tasks
+from coordq.work.shards.outbox import deliver
+from coordq.work.shards.placement import check_shards_exist
+from coordq.work.spawn import announce_spawn, as_spawn, keep_tasks
 
 T = TypeVar("T")
 GrownEdge = tuple[str, Edge]
@@ -74,7 +76,8 @@ class ContextBackend:
             await self._lost(claim)
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
-        """Create a task on the same shard; returns its id, which follows from parent and key."""
+        """Create a task; returns its id, which follows from parent and key."""
+        check_shards_exist(child.after, self._engine.shards)
         try:
             return await self._spawn(claim, child, child_id(claim.id, child.key))
         except StaleClaim:
@@ -88,14 +91,21 @@ class ContextBackend:
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
         name, args, options = _task_without_flow(child)
-        options = {"result_ttl": SPAWNED_TTL_S, **options, "id": task_id}
+        options = {"result_ttl": SPAWNED_TTL_S, **options, "id": None}
         if child.after:
             delay_ms = math.ceil(to_seconds("delay", options.pop("delay", 0)) * 1000)
-            order = self._task_builder.build(name, args, options)
+            order = self._task_builder.build(name, args, options, near=claim.id)
+            order = order._replace(id=task_id)  # a task that waits holds no unique key
             call = add_dependent_task(order, _edges(child), delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id
-        order = self._task_builder.build(name, args, options)
+        order = self._task_builder.build(name, args, options, near=claim.id)
+        task_id = child_id(claim.id, child.key, shard_of(order.id))
+        order = order._replace(id=task_id)
+        if shard_of(task_id) != shard_of(claim.id):
+            if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
+                return first
+            await self._deliver(claim, [task_id])
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
             plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
@@ -108,9 +118,16 @@ class ContextBackend:
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
         """Keep tasks while the claim's task can run again. If the claim is lost, stop the run."""
+        check_shards_exist(ids, self._engine.shards)
         for page in chunks(ids):
             if not await self._engine.run(keep_tasks(claim.key, page)):
                 await self._lost(claim)
+        await self._deliver(claim, ids)
+
+    async def _deliver(self, claim: Any, ids: Sequence[str]) -> None:
+        """Pass on the outbox to the shards of these tasks now, as the next call depends on it."""
+        for shard in set(map(shard_of, ids)) - {shard_of(claim.id)}:
+            await run_operation_async(self._engine, deliver(shard_of(claim.id), shard))
 
     async def add_tasks(
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /

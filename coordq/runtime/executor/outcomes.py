@@ -29,7 +29,6 @@ from typing import TYPE_CHECKING, Final
 
 from coordq.errors import (
     BlockingWait,
-    CrossShardDependency,
     HopLimitExceeded,
     InvalidArguments,
     InvalidLimit,
@@ -184,7 +183,7 @@ def _final_reason(error: BaseException) -> str:
         return "result-too-large"
     if isinstance(
         error,
-        CrossShardDependency | BlockingWait | SpawnKeyReused | QuestionCycle | HopLimitExceeded,
+        BlockingWait | SpawnKeyReused | QuestionCycle | HopLimitExceeded,
     ):
         return error.code
     return ""

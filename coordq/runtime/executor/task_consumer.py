@@ -18,7 +18,8 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final
 
 from coordq import clock
@@ -45,6 +46,8 @@ BLOCK_MAX_S: Final = 24.0
 LAST_CLAIM_S: Final = 2.0
 PERMITS_S: Final = 2.0
 """How long to wait for permits: without shard 0, tasks that have no limit must still run."""
+TURN_S: Final = 0.05
+"""For how long a shard may refill its slots while other shards wait for one."""
 SPLIT_MIN: Final = 8
 """A smaller batch is not worth splitting between two loops."""
 CHECK_S: Final = 0.2
@@ -73,6 +76,10 @@ class TaskConsumerContext:
     """Called after tasks were started."""
     on_failure: Callable[[BaseException], None] | None = None
     """Called when a loop has failed. It cannot restart: it may have held claims or outcomes."""
+    waiting_shards: set[int] = field(default_factory=set)
+    """The shards whose claim loops wait for a free slot."""
+    next_in_line: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the one of them that has waited longest."""
 
     def unconfirmed_s(self, shard: int) -> float:
         """For how many seconds the parent has had no answer from a shard."""
@@ -104,6 +111,7 @@ class TaskConsumer:
         self._due_timer: asyncio.Handle | None = None
         """Not a TimerHandle: for a time that has passed, uvloop returns one without `when`."""
         self._due_at = 0.0
+        self._turn_ends = 0.0
         self._connections: list[DedicatedConnection] = []
         self._tasks = BackgroundTasks(context.on_failure)
         self._claim_task: asyncio.Task[None] | None = None
@@ -166,7 +174,10 @@ class TaskConsumer:
 
     async def _claim_loop(self, connection: DedicatedConnection) -> None:
         while self._open:
-            await self._slots.wait_for_room()
+            self._context.waiting_shards.add(self.shard)
+            async with self._context.next_in_line:
+                await self._slots.wait_for_room()
+            self._context.waiting_shards.discard(self.shard)
             wanted = self._context.limits.remaining(
                 self._context.chunk, started=self._context.runner.started
             )
@@ -195,7 +206,7 @@ class TaskConsumer:
         if claimed.permit_requests:
             self._calling = True
             try:
-                await self._claim_with_permits(connection, "a", claimed.permit_requests)
+                await self._claim_with_permits(connection, "a", claimed)
             finally:
                 self._calling = False
         if claimed.routes_version != self._claim_filter.routes_version:
@@ -204,12 +215,13 @@ class TaskConsumer:
         return claimed.more
 
     async def _claim_with_permits(
-        self, connection: DedicatedConnection, suffix: str, requests: Sequence[bytes]
+        self, connection: DedicatedConnection, suffix: str, first: ClaimResult
     ) -> None:
         """Ask shard 0 whether limited tasks may start, and start those that may.
 
         A request that gets no further is made again after a few seconds, by any worker.
         """
+        requests = first.permit_requests
         reserved = self._slots.reserve(len(requests))
         try:
             verdicts = await self._get_permits(requests[:reserved])
@@ -221,6 +233,8 @@ class TaskConsumer:
         finally:
             self._slots.release(reserved)
         self._start_claimed(claimed)
+        if first.more and self._open and self._slots.free:
+            self._request_claim()
 
     async def _get_permits(self, requests: Sequence[bytes]) -> list[bytes]:
         try:
@@ -314,7 +328,9 @@ class TaskConsumer:
         batch = self._next_batch()
         probes, self._probes = self._probes, []
         extra = self._slots.reserve(self._context.chunk) if self._claim_requested or probes else 0
-        want = self._claims_wanted(len(batch) + extra + min(0, self._slots.free))
+        is_sharded = self._context.engine.shards > 1
+        refill = 0 if is_sharded and batch and self._end_turn() else len(batch)
+        want = self._claims_wanted(refill + extra + min(0, self._slots.free))
         self._claim_requested = False
         finished = None
         try:
@@ -326,11 +342,9 @@ class TaskConsumer:
         self._free_slots(batch, finished)
         claims = self._start_claimed(finished.claimed) if finished is not None and want else -1
         if finished is not None and want:
-            if requests := finished.claimed.permit_requests:
-                await self._claim_with_permits(connection, suffix, requests)
-                claims += len(requests)
-            if finished.claimed.more and requests and self._slots.free:
-                self._request_claim()
+            if finished.claimed.permit_requests:
+                await self._claim_with_permits(connection, suffix, finished.claimed)
+                claims += len(finished.claimed.permit_requests)
             version = finished.claimed.routes_version
             if version != self._claim_filter.routes_version:
                 await self._update_routes(connection, version)
@@ -338,6 +352,23 @@ class TaskConsumer:
         for answer in probes:
             if not answer.done():
                 answer.set_result(claims)
+        if is_sharded and not want:
+            await self._wake_claim_loop(connection)
+
+    def _end_turn(self) -> bool:
+        """Whether the next free slots go to other shards, which a busy one would starve."""
+        now = clock.monotonic()
+        if now < self._turn_ends or self._context.waiting_shards <= {self.shard}:
+            return False
+        self._turn_ends = now + TURN_S
+        return True
+
+    async def _wake_claim_loop(self, connection: DedicatedConnection) -> None:
+        """Make up for a claim that was left out: no commit on this shard may follow to do so."""
+        if self._open and self.shard not in self._context.waiting_shards:
+            with suppress(CoordqError):  # it also wakes by itself, later
+                for key in self._claim_filter.wakeup_keys(self._root)[:1]:
+                    await connection.execute("ZADD", key, 0, 1)
 
     def _claims_wanted(self, amount: int) -> int:
         if amount <= 0 or not self._may_claim():

@@ -129,7 +129,7 @@ def _staging_expired(flow_id: str) -> Conflict:
 def add_dependent_task(
     task: TaskRequest, parents: Sequence[Edge], *, delay_ms: int = 0, force: bool = False
 ) -> Call[None]:
-    """Enqueue a task that waits for other tasks of its shard, without a flow.
+    """Enqueue a task that waits for other tasks, without a flow.
 
     delay_ms: time between the end of the last parent and the start. The reply raises TaskNotFound
     for a parent that does not exist. The call may be repeated.

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
-from coordq.errors import CrossShardDependency, InvalidInput, NoDurableContext
-from coordq.ids import is_id, shard_of
+from coordq.errors import InvalidInput, NoDurableContext
+from coordq.ids import is_id
 from coordq.json_fields import read_json
 from coordq.names import check_key, check_name
 from coordq.work.flow.result_refs import ParentOutcome
@@ -203,15 +203,11 @@ class DurableContext:
         return_errors: return TaskFailed and TaskCancelled among the results, instead of raising the
             first.
 
-        Raises TaskFailed, TaskCancelled, WaitExpired, TaskNotFound. CrossShardDependency is raised
-        for a task on another shard. If that is not caught, or if tasks would wait for each other,
-        this task becomes a dead letter, with the reason `cross-shard-dependency` or
-        `dependency-cycle`.
+        Raises TaskFailed, TaskCancelled, WaitExpired, TaskNotFound. If tasks would wait for each
+        other, one of them becomes a dead letter, with the reason `dependency-cycle`.
         """
         single = isinstance(tasks, str) or hasattr(tasks, "id")
         ids = [_id_of(one) for one in ((tasks,) if single else tasks)]
-        for one in ids:
-            self._check_same_shard(one)
         wait = self._wait("tasks", key, timeout=timeout, ids=ids)
 
         async def results(backend: ContextBackendProtocol) -> Any:
@@ -295,15 +291,6 @@ class DurableContext:
 
         method = "sleep" if wait.kind == "time" else f"wait_{wait.kind}"
         return self._run_on_backend(method, value)
-
-    def _check_same_shard(self, task_id: str) -> None:
-        if shard_of(task_id) != shard_of(self._claim.id):
-            raise CrossShardDependency(
-                f"Task {self._claim.id} is on shard {shard_of(self._claim.id)} and cannot wait for"
-                f" {task_id}, which is on shard {shard_of(task_id)}: make it with ctx.spawn, or"
-                f" enqueue it with id=coordq.new_id({shard_of(self._claim.id)}).",
-                ids=[self._claim.id, task_id],
-            )
 
     def _run_on_backend(self, method: str, work: Callable[[ContextBackendProtocol], Work]) -> Any:
         """Run something on the backend; returns a coroutine in an async handler."""

@@ -4,21 +4,32 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator, Sequence
-from typing import Any
+from typing import Any, Final
 
 from coordq.engine.call import Call
+
+PAGE: Final = 50
+"""As in shard/read_outbox."""
 
 _log = logging.getLogger("coordq.worker")
 
 
-def deliver(source: int, target: int) -> Generator[Call[Any], Any, int]:
-    """Pass on the messages from one shard to another until there are none; returns how many."""
-    applied = amount = 0
-    while messages := (yield read_outbox(source, target, applied=applied)):
+def deliver(
+    source: int, target: int, *, until_empty: bool = False
+) -> Generator[Call[Any], Any, int]:
+    """Pass on the messages that one shard has for another; returns how many.
+
+    until_empty: also all that are sent meanwhile, however long that takes.
+    """
+    amount, is_last = 0, False
+    messages = yield read_outbox(source, target)
+    while messages and not is_last:
         applied, problems = yield apply_messages(source, target, messages)
-        amount += len(messages)
         for problem in problems:
             _log.error("skipped a message from shard %d to shard %d: %s", source, target, problem)
+        amount += len(messages)
+        is_last = len(messages) < PAGE and not until_empty
+        messages = yield read_outbox(source, target, applied=applied)
     return amount
 
 

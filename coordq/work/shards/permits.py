@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from coordq.engine.call import Call
+from coordq.engine.call import Argument, Call
 from coordq.work.claim import ClaimRequest, ClaimResult, read_claim_result
 from coordq.work.shards.placement import LIMITS_SHARD
 
@@ -26,5 +26,5 @@ def claim_permitted(
     shard: int, request: ClaimRequest, verdicts: Sequence[bytes]
 ) -> Call[ClaimResult]:
     """Claim the tasks that got a permit, and let the others wait for their limit."""
-    args = (request.claimant, request.nonce, request.lease_ms, *verdicts)
+    args: tuple[Argument, ...] = (request.claimant, request.nonce, request.lease_ms, *verdicts)
     return Call("shard/claim_permitted", shard, args, lambda reply: read_claim_result(*reply))

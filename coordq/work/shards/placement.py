@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterable
 from itertools import count
 from typing import Final
 from zlib import crc32
 
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidOption, TaskNotFound
 from coordq.ids import SHARDS_MAX, shard_of
 from coordq.work.spec import TaskSpec
 
@@ -55,3 +56,13 @@ def check_given_id(task_id: str, spec: TaskSpec, shards: int) -> None:
             f"leave the id out, or make it with coordq.new_id({needed}).",
             option="id",
         )
+
+
+def check_shards_exist(ids: Iterable[str], shards: int) -> None:
+    """Raise TaskNotFound for an id of a shard that the namespace does not have."""
+    for one in ids:
+        if shard_of(one) >= shards:
+            raise TaskNotFound(
+                f"There is no task {one} to wait for: the namespace has no shard {shard_of(one)}.",
+                id=one,
+            )

@@ -158,7 +158,6 @@ def test_rejected_and_invalid_tasks_do_not_count(client: Client, shard: ShardCli
         ("failed", "invalid-arguments", None),
         ("failed", "input-not-found", None),
         ("failed", "deadline", None),
-        ("failed", "cross-shard-dependency", None),
         ("cancelled", "cancelled", None),
         ("release", "", None),
         ("snooze", "", None),

@@ -280,21 +280,18 @@ def test_hook_of_a_sync_handler_cannot_block_the_event_loop() -> None:
     assert "on the event loop" in error["message"]
 
 
-def test_waiting_for_a_task_of_another_shard_fails_at_once(
+def test_a_task_waits_for_one_of_another_shard(
     new_worker: NewWorker, redis_url: str, namespace: str, tmp_path: Path
 ) -> None:
-    """Another attempt would not help."""
+    """The worker passes the news on; there is no supervisor."""
     url = f"{redis_url}?ns={namespace}&shards=2"
     with connect(url) as client:
         lasting(new_worker, tmp_path, url=url)
-        far = client.tasks.enqueue("echo", {"text": "x"}, id=new_id(1))
+        far = client.tasks.enqueue("echo", {"text": "x"}, id=new_id(1), delay=3600)
         handle = client.tasks.enqueue("waiter", {"ids": [far.id]}, id=new_id(0))
+        wait_until(lambda: handle.get().state == "suspended", what="the wait")
+        client.tasks.retry(far.id)
 
         done = ended(client, handle.id)
 
-        assert (done.state, done.attempt) == ("failed", 1)
-        error = done.error or {}
-        assert (error["type"], error["reason"]) == (
-            "CrossShardDependency",
-            "cross-shard-dependency",
-        )
+        assert (done.state, done.attempt) == ("succeeded", 1)

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from coordq.errors import (
     ApprovalRejected,
     CoordqError,
-    CrossShardDependency,
     InvalidInput,
     InvalidName,
     InvalidTime,
@@ -159,18 +158,6 @@ def test_invalid_calls_are_refused_in_the_handler(ask: Any) -> None:
     """Nothing is sent."""
     with pytest.raises(InvalidInput):
         ask(context())
-
-
-def test_a_task_of_another_shard_cannot_be_waited_for() -> None:
-    """No script sees both. The error has a code and both ids, and says what to do."""
-    other = new_id(1)
-
-    with pytest.raises(
-        CrossShardDependency, match=r"is on shard 0 .* on shard 1: make it with"
-    ) as caught:
-        context().wait_for([other])
-
-    assert (caught.value.code, caught.value.facts["ids"][1]) == ("cross-shard-dependency", other)
 
 
 @pytest.mark.parametrize("name", ["", "two words", None, "-x"])

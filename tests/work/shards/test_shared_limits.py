@@ -23,11 +23,15 @@ pytestmark = pytest.mark.live
 
 def enqueue_in_order(shards: ShardedNamespace, *where: int) -> list[str]:
     """Each task has a millisecond of its own."""
-    ids = []
+    ids, later = [], 0
+
+    def is_later() -> bool:
+        return shards[0].now_ms() > later
+
     for shard in where:
         ids.append(shards[shard].enqueue())
         later = shards[0].now_ms() + 2
-        wait_until(lambda later=later: shards[0].now_ms() > later, what="a later millisecond")
+        wait_until(is_later, what="a later millisecond")
     return ids
 
 
@@ -50,7 +54,7 @@ def test_as_many_start_as_the_limit_says(
 
     assert len(shards.claim_all() + shards.claim_all()) == 3
     assert sum(view.waiting for view in shards.client.limits.list()) == 5
-    assert "waits for limit" in shards.client.tasks.why(ids[-1])
+    assert shards[ids[-1]].details(ids[-1]).limit_wait
 
 
 def test_the_oldest_task_of_any_shard_is_next(shards: ShardedNamespace) -> None:
@@ -120,13 +124,8 @@ def test_lost_replies_charge_a_limit_once(shards: ShardedNamespace, proxy: Lossy
     assert shards[1].run(read_outbox(1, 0, applied=applied)) == []
 
 
-@pytest.mark.parametrize("seed", range(8))
-def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, seed: int) -> None:
-    """Workers stall or die between any two calls. Never too many run, and in the end all have."""
-    rng = random.Random(seed)
-    shards.client.limits.set("queue", concurrency=3)
-    shards.client.limits.set("api", concurrency=1)
-    ids = [shards[rng.randrange(4)].enqueue(limits=["api"][: n % 2]) for n in range(24)]
+def run_at_random(shards: ShardedNamespace, rng: random.Random) -> list[Claim]:  # noqa: C901 - a case for each call
+    """Make calls in any order, and check the limits after each. Returns what runs in the end."""
     running: list[Claim] = []
     asked: list[Any] = []
     answered: list[Any] = []
@@ -154,6 +153,17 @@ def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, se
                 shards.skip_time()
         assert len(running) <= 3
         assert sum(bool(claim.spec.limits) for claim in running) <= 1
+    return running
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_limits_hold_whichever_call_is_late_or_lost(shards: ShardedNamespace, seed: int) -> None:
+    """Workers stall or die between any two calls. Never too many run, and in the end all have."""
+    rng = random.Random(seed)
+    shards.client.limits.set("queue", concurrency=3)
+    shards.client.limits.set("api", concurrency=1)
+    ids = [shards[rng.randrange(4)].enqueue(limits=["api"][: n % 2]) for n in range(24)]
+    running = run_at_random(shards, rng)
     shards.audit()
     for _ in range(60):
         for claim in running:
