@@ -57,7 +57,7 @@ def register_subscription(
 ) -> Call[int]:
     """The same for a subscription. named: the settings that it changes, from `named_settings`."""
     version = hashlib.sha256(" ".join(group.patterns).encode()).hexdigest()[:12]
-    args = (action, consumer, group.name, version, group.text(), *named)
+    args: tuple[str | int, ...] = (action, consumer, group.name, version, group.text(), *named)
     return Call("bus/register_listeners", shard, args, int)
 
 

@@ -10,7 +10,7 @@ Returns  {cursor, line, ...}
          cursor  "" when the publication was found, or the log is at its end
          line    "<entry> <what> <stream> <groups> <reason>", the newest first, back to the publication
 ]]
-local PAGES_MAX, key, wanted, reply = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. ARGV[1] .. ' ', { '' }
+local PAGES_MAX, key, wanted, reply = 8, KEYS[1] .. 'bus:delivery-log', '\t' .. ARGV[1] .. '\t', { '' }
 
 -- Adds the lines of a page to the reply. Returns whether the publication is among them.
 local function search(page)

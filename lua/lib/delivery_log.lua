@@ -5,17 +5,17 @@ Acknowledgements write nothing: a group has acknowledged what it has read, does 
 STRING bus:delivery-log has the newest lines. At 64 KiB it becomes an entry of STREAM bus:delivery-log:older, which
 keeps 64 of them. Both expire a day after their last change, so a line never outlives a later one.
 
-A line: "\t<message id> <entry>" for each message, then "\r<what> <stream> <group>,<group>... <reason>\n".
+A line: "\t<message id>\t<entry>" for each message, then "\t\r<what> <stream> <group>,<group>... <reason>\n".
 what: published, requeued, dead or dropped.
 ]]
 -- ids: of the entries. headers: their envelopes, which begin with the id of the message.
 local function log_deliveries(what, stream, groups, ids, headers, reason)
   local PAGE_BYTES, PAGES_MAX, KEPT_MS, REASON_MAX = 65536, 64, 86400000, 200
   local key, parts, sub = KEYS[1] .. 'bus:delivery-log', { '' }, string.sub
-  for i, id in ipairs(ids) do parts[i + 1] = sub(headers[i], 7, 28) .. ' ' .. id end
+  for i = 1, #ids do parts[2 * i], parts[2 * i + 1] = sub(headers[i], 7, 28), ids[i] end
   local text = reason and string.match(sub(reason, 1, REASON_MAX), '^%C*') or '' -- without a traceback
-  local line = table.concat(parts, '\t') .. '\r' .. what .. ' ' .. stream .. ' ' .. groups .. ' ' .. text .. '\n'
-  if redis.call('APPEND', key, line) >= PAGE_BYTES then
+  parts[#parts + 1] = '\r' .. what .. ' ' .. stream .. ' ' .. groups .. ' ' .. text .. '\n'
+  if redis.call('APPEND', key, table.concat(parts, '\t')) >= PAGE_BYTES then
     redis.call('XADD', key .. ':older', 'MAXLEN', PAGES_MAX, '*', 'lines', redis.call('GET', key))
     redis.call('DEL', key)
     key = key .. ':older'

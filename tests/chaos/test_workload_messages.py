@@ -158,7 +158,7 @@ def test_a_restarted_producer_receives_messages_that_it_held(
     SelfMailbox(0, journal).make(client)
     ids = [client.bus.publish(MAILBOX, {}).id for _ in range(3)]
     killed = client.bus.subscribe(MAILBOX, consumer=MAILBOX[1:])
-    assert killed.receive(0) is not None
+    assert killed.receive_many(len(ids), 0)
 
     MessageProducer(3, 0, journal, 0).finish(client)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self
 
@@ -276,7 +276,7 @@ class AsyncSubscription(AsyncAPIBase):
 
 
 async def _keep_maintained(
-    method: weakref.WeakMethod[Callable[[], Awaitable[bool]]],
+    method: weakref.WeakMethod[Callable[[], Coroutine[Any, Any, bool]]],
     has_prefetched: asyncio.Event,
     every_s: float,
 ) -> None:

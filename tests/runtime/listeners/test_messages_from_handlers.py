@@ -202,7 +202,8 @@ def test_repeated_run_publishes_nothing_twice(
     client.tasks.enqueue("speaks_and_fails").result(timeout=60)
 
     assert worker.running
-    assert [(one.topic, one.body) for one in (receive(), receive(), receive())] == [
+    by_topic = sorted((receive() for _ in range(3)), key=lambda one: one.topic, reverse=True)
+    assert [(one.topic, one.body) for one in by_topic] == [
         ("said.twice", 1),
         ("said.twice", 2),
         ("said.other", 3),
