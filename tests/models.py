@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
 from huggingface_hub.errors import LocalEntryNotFoundError
 
@@ -12,12 +14,19 @@ SMALL = "sentence-transformers/all-MiniLM-L6-v2"
 """For tests that do not depend on the default model."""
 
 
-def encoder(model: str = MODEL) -> SentenceEncoder:
-    """Loads a model. Skips the test only if it is not cached and the hub cannot be reached."""
+@cache  # the hub's client tries for half a minute
+def _download(model: str) -> bool:
     try:
         for name in FILES:
             model_file(model, name)
     except LocalEntryNotFoundError:
+        return False
+    return True
+
+
+def encoder(model: str = MODEL) -> SentenceEncoder:
+    """Loads a model. Skips the test only if it is not cached and the hub cannot be reached."""
+    if not _download(model):
         pytest.skip(f"{model} is not cached, and the Hugging Face hub cannot be reached")
     return SentenceEncoder(model)
 
