@@ -22,8 +22,8 @@ from coordq.fleet.semantic.router import TOP_MAX
 from coordq.similarity.embedder import available
 
 TEXTS: Final = 100
-RATE: Final = 8
-"""Texts a second."""
+AT_ONCE: Final = 10
+"""Texts under way together where they only wait for agents. Else one, so that none queues."""
 DECLINE_MS: Final = (0, 200)
 WAYS: Final = ("routing", "chance", "turns")
 _WORKER: Final = "from benchmarks.time_to_agent import agents\n\nglobals().update(agents())\n"
@@ -52,7 +52,6 @@ async def _deliver(
     client: AsyncClient, number: int, one: LabelledText, way: str, decline_ms: int
 ) -> tuple[float, int]:
     """Returns the ms until the capable agent had the text, and how many agents were asked."""
-    await asyncio.sleep(number / RATE)
     names = list(await client.routing.routes())
     start = clock.monotonic()
     if way == "routing":
@@ -69,6 +68,18 @@ async def _deliver(
     raise AssertionError(f"no agent took {one.text!r}")
 
 
+async def _deliver_all(
+    client: AsyncClient, texts: list[LabelledText], way: str, decline_ms: int
+) -> list[tuple[float, int]]:
+    room = asyncio.Semaphore(AT_ONCE if decline_ms and way != "routing" else 1)
+
+    async def deliver(number: int) -> tuple[float, int]:
+        async with room:
+            return await _deliver(client, number, texts[number], way, decline_ms)
+
+    return await asyncio.gather(*map(deliver, range(len(texts))))
+
+
 async def _measure(url: str, embedder: str) -> Figures:
     texts = Random(0).sample([one for one in held_out().texts if one.route], TEXTS)
     figures: Figures = {}
@@ -78,8 +89,8 @@ async def _measure(url: str, embedder: str) -> Figures:
         for decline_ms in DECLINE_MS:
             label, means = f"time to agent, {embedder}, {decline_ms} ms to decline", {}
             for way in WAYS:
-                runs = (_deliver(client, n, one, way, decline_ms) for n, one in enumerate(texts))
-                times_ms, asked = zip(*await asyncio.gather(*runs), strict=True)
+                results = await _deliver_all(client, texts, way, decline_ms)
+                times_ms, asked = zip(*results, strict=True)
                 figures[f"{label}: by {way}, mean, ms"] = means[way] = mean(times_ms)
                 figures[f"{label}: by {way}, p50, ms"] = median(times_ms)
                 figures[f"{label}: by {way}, agents asked"] = mean(asked)
@@ -93,7 +104,7 @@ def time_to_agent(server: BenchmarkServer) -> Figures:
     names = set(tuning_set().file.routes)
     with ProcessGroup() as group, connect(server.url) as client:
         group.write("agents.py", _WORKER)
-        group.worker("agents", server.url, "agents.py", "--processes", "1")
+        group.worker("agents", server.url, "agents.py", "--processes=1", "--concurrency=100")
         mailboxes = {f"@{name}" for name in names}
         wait_until(lambda: mailboxes <= {one.name for one in client.bus.groups()}, "mailboxes")
         wait_until(lambda: names <= set(client.routing.routes()), "agents")

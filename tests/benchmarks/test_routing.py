@@ -38,7 +38,6 @@ def test_each_embedder_has_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_each_way_reaches_the_capable_agent(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a real worker; routing asks the fewest."""
     monkeypatch.setattr(time_to_agent, "TEXTS", 12)
-    monkeypatch.setattr(time_to_agent, "RATE", 1000)
     monkeypatch.setattr(time_to_agent, "DECLINE_MS", (0,))
     monkeypatch.setattr(time_to_agent, "available", lambda: ("lexical",))
     with BenchmarkServer() as server:
