@@ -107,7 +107,7 @@ def unit(vectors: Matrix) -> Matrix:
     import numpy as np
 
     lengths = np.linalg.norm(vectors, axis=-1, keepdims=True)
-    scaled: Matrix = vectors / np.where(lengths, lengths, 1).astype(np.float32)
+    scaled: Matrix = (vectors / np.where(lengths, lengths, 1)).astype(np.float32)
     return scaled
 
 

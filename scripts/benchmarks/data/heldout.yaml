@@ -1,6 +1,4 @@
-# Texts for measuring routers and caches. Nothing was tuned by them: no weight, word list, threshold,
-# margin or guard. They were written after all of these, and not changed after the first results.
-# Whoever tunes by these texts has to write new ones.
+# These texts are no longer held out: they are part of development.yaml. New ones are to replace them.
 # Routes are those of labelled.yaml. Each request has four wordings, as four people might write it.
 # MIT, like the rest.
 

@@ -29,6 +29,7 @@ from coordq.fleet.semantic.evaluation_set import (
     unknown,
 )
 from coordq.fleet.semantic.router import SemanticRouter
+from coordq.fleet.semantic.routes_file import read_routes
 from coordq.similarity.tokenizer import folded
 from tests.models import encoder
 
@@ -61,12 +62,19 @@ def test_the_held_out_set_was_not_used_for_tuning() -> None:
     assert not texts & (said | {folded(one.text) for one in tuned.texts})
 
 
+def test_the_file_of_routes_has_those_of_the_tuning_set() -> None:
+    """So the command line measures what the benchmark does."""
+    file = read_routes(Path(__file__).parents[3] / "scripts/benchmarks/data/routes.yaml")
+
+    assert file.routes == tuning_set().file.routes
+
+
 def test_each_wording_comes_once() -> None:
     """So no hit comes from a repeated text."""
-    held = held_out()
+    held = development_set()
     texts = [one.text for one in each_wording(held, seed=1)]
 
-    assert len(set(texts)) == len(texts) == 200
+    assert len(set(texts)) == len(texts) == 325
     assert texts != [one.text for one in each_wording(held, seed=2)]
 
 
