@@ -25,6 +25,7 @@ from coordq.fleet.semantic.decision import RouteDecision
 from coordq.fleet.semantic.evaluation import evaluate_router
 from coordq.fleet.semantic.evaluation_set import (
     HARD,
+    NEGATED,
     REQUESTS,
     UNMATCHED,
     LabelledSet,
@@ -91,6 +92,7 @@ def _accuracy(embedder: Embedder, held: LabelledSet) -> Figures:
         "held out: right of plain requests, %": kinds[REQUESTS] * 100,
         "held out: right of hard ones, %": kinds[HARD] * 100,
         "held out: left alone of those that belong nowhere, %": kinds[UNMATCHED] * 100,
+        "held out: left alone of negated ones, %": kinds[NEGATED] * 100,
         "held out: right among the nearest three, %": verdict.among_three * 100,
         "held out: wrong of those taken, %": verdict.false_rate * 100,
     }

@@ -10,6 +10,7 @@ The files are YAML, JSON or TOML. They may contain what a file of routes does (s
     hard:                       # the same, but their words suggest another route
       billing: [you keep taking money from my card]
     unmatched: [sing me a song] # texts without a route
+    negated: [do not refund it] # the same, because they say what is not wanted
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ from coordq.fleet.semantic.routes_file import RoutesFile, file_of, read_table, r
 from coordq.suggestions import did_you_mean
 from coordq.wording import join_names
 
-REQUESTS, HARD, UNMATCHED = "requests", "hard", "unmatched"
-KINDS: Final = (REQUESTS, HARD, UNMATCHED)
+REQUESTS, HARD, UNMATCHED, NEGATED = "requests", "hard", "unmatched", "negated"
+KINDS: Final = (REQUESTS, HARD, UNMATCHED, NEGATED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,8 @@ def read_labelled(path: Path) -> LabelledSet:
     for kind in (REQUESTS, HARD):
         for route, requests in _texts_by_route(path, kind, parts[kind]).items():
             _add(path, texts, kind, str(route), requests)
-    _add(path, texts, UNMATCHED, None, parts[UNMATCHED] or [])
+    for kind in (UNMATCHED, NEGATED):
+        _add(path, texts, kind, None, parts[kind] or [])
     if not texts:
         raise refuse(path, REQUESTS, "write texts by route, such as billing: [I was charged twice]")
     return LabelledSet(tuple(texts), routes)

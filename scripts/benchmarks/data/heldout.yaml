@@ -1,121 +1,166 @@
-# These texts are no longer held out: they are part of development.yaml. New ones are to replace them.
-# Routes are those of labelled.yaml. Each request has four wordings, as four people might write it.
-# MIT, like the rest.
+# Written by somebody who had not seen the router, from the route definitions.
+# Nothing may be tuned by it.
+# Licence: MIT.
 
 requests:
   billing:
-    - ["why is there an extra fee of five dollars on my bill", "My bill has an additional five dollar charge, what is it for", "explain the extra five dollars on this bill", "I see a five dollar fee on the bill that I do not recognise"]
-    - ["can I pay by bank transfer instead of card", "Is it possible to use a bank transfer rather than my card", "I'd rather pay via bank transfer, not by card", "do you accept payment by bank transfer instead of cards"]
+    - ["need the March invoice reissued with our VAT number", "Hi, our bookkeeper won't accept March's invoice because the VAT ID is missing. Could you send a corrected one?", "pls put our tax number on the march invocie", "Kindly amend the bill for March so that it shows our VAT registration."]
+    - ["card declined at renewal, how do I pay", "I can't pay for this month, my Visa keeps getting rejected", "So the renewal didn't go through even though there's plenty of money on the card. Can you run it again?", "my monthly paymnet bounced and I want to settle what I owe"]
   accounts:
-    - ["the confirmation link in the email has expired", "my email confirmation link doesn't work any more, it expired", "The link to confirm my account is expired", "I clicked the confirmation link too late, it has expired"]
-    - ["how do I turn on two factor sign in", "Please explain how to enable two factor login", "where can I switch on two factor sign in for my account", "I want to activate two factor authentication for signing in"]
+    - ["lost phone, need 2FA reset", "I can't log in since I got a new phone, the authenticator was on the old one", "It wants a six digit code before it lets me in, but that goes to a mobile I no longer own. Help!", "how do i get into my acount without the verification app"]
+    - ["merge my two logins", "Silly me, I registered once with Google and once with Apple and now have two profiles. Can they become one?", "signed up twice by acident, please combine them under one username", "I would like my duplicate account joined to my main one."]
   shipping:
-    - ["half of my order is missing from the box", "The box came but half the order was not in it", "only half of what I ordered was delivered", "my delivery was incomplete, half of the order is missing"]
-    - ["can the courier leave the parcel with a neighbour", "Please let the courier hand the parcel to my neighbour", "I am away, leave my parcel with the neighbours", "is it possible to deliver the package to a neighbour"]
+    - ["marked delivered, nothing on my porch", "The courier says he dropped off my package on Tuesday but I haven't got it", "dhl claims they left the box here?? checked with the neighbours, no sign of it", "Could you ask the carrier where exactly the driver put my order? It shows as handed over."]
+    - ["upgrade order 5521 to express", "It's a birthday present, so is there any way you could send it overnight instead of by standard post?", "can i still switch to next day delivry", "I can't wait ten days for the package, please use a faster courier"]
   returns:
-    - ["you sent me the blue one but I ordered green", "I ordered green and got blue", "The colour is wrong, I asked for green and received the blue one", "my item came in blue instead of green"]
-    - ["when will I hear that my return has reached you", "Has the item I returned arrived at your warehouse", "did you receive the return I sent last week", "I sent the goods back last week, have they arrived"]
+    - ["boots too tight, swap for a 43?", "The boots I got from you don't fit. Could I trade them for the next size up?", "Love the boots, sadly they pinch my toes, so I'd like to post them back and get a bigger pair", "need to exhange these boots, to small"]
+    - ["changed my mind on the blender, need an RMA", "I was given one of your blenders but already own one. It's still sealed, will you take it back?", "how do i retrun an unopened blender", "I don't want the blender after all, where do I mail it back to?"]
   translation:
-    - ["please put this letter into Italian", "I need an Italian translation of this letter", "translate the letter below to Italian", "Could you give me this letter in Italian"]
-    - ["is the wording of the Polish menu natural", "Does our Polish menu sound natural to a native speaker", "check that the Polish translation of the menu reads naturally", "someone who speaks Polish should check the menu text"]
+    - ["this menu in Italian please", "We get lots of guests from Rome, so could you put our menu into their language?", "need the dinner menu transalted to italian", "Please render the attached English list of dishes in Italian."]
+    - ["Polish to English, note attached", "I can't read Polish, what does this note say?", "Found a few lines my grandma wrote in Polish and I'd love to know what they mean in English", "whats this polish paragraph in english"]
   summaries:
-    - ["what was decided in the call this morning", "Give me the decisions from this morning's call", "list what we decided on the call this morning", "I missed the morning call, what were the decisions"]
-    - ["condense this chapter into a paragraph", "Summarise the chapter in one paragraph", "one paragraph that sums up this chapter, please", "make a single paragraph out of this whole chapter"]
+    - ["tl;dr of this thread", "Back from holiday to a thread of ninety messages. Can you give me the gist?", "I don't have time for the whole discussion, just recap it for me", "quick sumary of the conversation below pls"]
+    - ["white paper, five bullets max", "Please condense this sixty-page white paper into a brief for the board.", "My boss will never read all this, could you boil the white paper down to half a page?", "main takeaways from the attached whitepaper?"]
   code-review:
-    - ["does my change follow our naming conventions", "Check if this change sticks to our naming conventions", "are the names in this diff according to our conventions", "please check the naming in my patch"]
-    - ["split this huge function into smaller ones", "This function is far too long, break it up", "please refactor the giant function into smaller pieces", "the function is huge, can it be divided into several"]
+    - ["eyes on PR 482 please", "I've pushed my caching branch, would you go through the diff and say if you'd approve it?", "can't merge until somebody signs off on my changes, can you take a look", "pls reveiw my MR for the cache layer"]
+    - ["is this class idiomatic Python?", "The class works, but I'm not happy with the naming and structure. What would a senior dev say about it?", "critique my python module, feels like spagetti", "I would value feedback on how cleanly this class is written."]
   debugging:
-    - ["the app closes by itself when I press save", "When I hit save the application crashes", "pressing the save button makes the app quit", "it crashes every time I try to save"]
-    - ["memory grows until the process is killed", "The process eats more and more memory until it gets killed", "find the memory leak that kills our process", "our process is killed because its memory keeps growing"]
+    - ["segfault on opening an empty file, why", "I can't work out why our app dies whenever it loads an empty file", "Feed the importer a zero byte file and it blows up with a core dump. Could you track that down?", "importer crashs on blank input, traceback attached"]
+    - ["loop skips last element, help", "Been staring at this for hours: my function gets ten items and only processes nine. What's going wrong?", "my script doesnt handle the final entry in the list and i dont see why", "Please locate the off-by-one error that makes this routine drop an item."]
   testing:
-    - ["mock the payment gateway in our tests", "Our tests need a fake payment gateway", "please replace the payment gateway by a mock in the tests", "how can we test without calling the real payment gateway"]
-    - ["the tests take twenty minutes, speed them up", "Make the test suite faster, it runs for twenty minutes", "a test run lasts twenty minutes, that is too slow", "twenty minutes for the tests is too much, make them quicker"]
+    - ["pytest cases for the date parser", "Our date parser has no tests at all, could you add some, leap years included?", "need unittests covering parse_date edge cases", "Please write automated checks asserting that the parser handles each date format."]
+    - ["mock the weather API in our jest specs", "The tests can't run offline because they call the real weather service. Can you stub it?", "need fake api responses for the integraton tests", "It would be great to have a test double for the weather client so the suite runs in isolation."]
   deployment:
-    - ["the container restarts again and again after the rollout", "Since the rollout the container keeps restarting", "after deploying, our container is in a restart loop", "why does the new container restart all the time"]
-    - ["which version is running in production right now", "What version do we have in production at the moment", "tell me the version that is live in production", "is version nine live in production yet"]
+    - ["push 3.2 to prod", "Everyone has signed off, so let's get version 3.2 out on the live servers tonight", "can u deplyo the 3.2 tag", "Customers still don't have release 3.2, please roll it out to all regions."]
+    - ["auto-publish main to staging via GitHub Actions", "I'm tired of copying builds to the staging box by hand. Can that happen on every merge?", "set up ci/cd so each commit lands on stageing", "We need a workflow that builds the Docker image and installs it on the pre-production cluster."]
   database:
-    - ["find duplicate rows in the customers table", "Are there any duplicates in the customers table", "show me customers that are stored twice in the table", "list all duplicated rows of the table of customers"]
-    - ["the database has too many open connections", "We run out of database connections", "too many connections to the database are open", "the connection limit of our database is reached"]
+    - ["postgres join takes 40s, tune it", "I can't get this SELECT to finish in under a minute, the planner scans every row", "why is my qeury joining orders and customers so slow", "Here's the EXPLAIN output for our worst join. Any idea how to make Postgres do less work?"]
+    - ["unique constraint on products.sku", "MySQL happily stores two rows with the same SKU. Could you make it enforce uniqueness?", "need the ALTER TABLE to make sku unqiue", "Please change the schema so that duplicate SKU values cannot be inserted."]
   security:
-    - ["rotate the password of the build server", "The build server needs a new password", "please change the credentials of our build server", "replace the build server's password with a fresh one"]
-    - ["is this attachment dangerous to open", "Can I open this attachment safely", "check whether the attachment contains a virus", "I got a strange attachment, is it malware"]
+    - ["AWS token pushed to public repo, urgent", "Oh no, I think our cloud keys have been visible on GitHub since Friday. How do we contain this?", "api secret got exposed, need it rotated and checked for missuse", "We can't rule out that a stranger has copied our access token. Please treat this as a breach."]
+    - ["pentest the upload form", "Could a hacker get into our system through the file upload page?", "check the uploader for xss and other exploits", "I'm not sure our upload endpoint is safe against malicious files, please probe it for weaknesses."]
   monitoring:
-    - ["why did the pager go off at three in the morning", "What caused the alert at three in the morning", "the pager rang at 3 am, find out why", "explain the alarm that woke me at three at night"]
-    - ["how much memory is left on the file server", "Show me the free memory of the file server", "is the file server running out of memory", "what is the memory usage of our file server"]
+    - ["page on-call when the site goes down", "We were offline for two hours last night and nobody noticed. I want a warning next time.", "set up a healthcheck that pings the site every minute and alrets us", "I don't get notified about outages, can you configure an alarm?"]
+    - ["current load on the web nodes?", "Morning! How are the web servers holding up under today's traffic, is any of them short of RAM?", "I can't see processor usage per host in Grafana, please pull it up", "show me cpu and mem utilisaton for web01 to web04"]
   research:
-    - ["which studies compare tea with coffee", "Find papers that compare coffee and tea", "look for research comparing tea and coffee", "what has been published on tea versus coffee"]
-    - ["did Napoleon really say this sentence", "Is this quotation really by Napoleon", "verify that the quote comes from Napoleon", "who said this first, was it Napoleon"]
+    - ["studies on the four-day week", "I'm curious whether working four days really helps productivity. Could you dig up the evidence?", "I can't find any peer-reviewed work on shorter working weeks, can you?", "need a literture search on 32 hour week trials"]
+    - ["fact check: goldfish remember for three seconds", "My colleague swears goldfish forget everything in seconds. Is there a reliable source for that?", "look up where the goldfish memory thing comes from, with refrences", "Please establish what scientists have actually found about recall in goldfish, and cite them."]
   analysis:
-    - ["what is the average order value per country", "Compute the mean order value for each country", "average value of orders by country, please", "how much do customers of each country spend per order"]
-    - ["is the drop in visits in June just noise", "Was the decline of visits in June significant", "we had fewer visits in June, is that within the normal range", "tell me if June's fall in visits is statistically meaningful"]
+    - ["churn rate by signup cohort from this csv", "Here's two years of customer data. Could you crunch it and tell me which groups leave soonest?", "I can't tell from the raw numbers if retention is improving, work it out by cohort", "analize this spreadsheet for patterns in churn"]
+    - ["A/B results attached, significant?", "Variant B converted at 4.1% and A at 3.7%, with 9000 visitors each. Is that real or just noise?", "need a p value and confidence intervall for these two groups", "Please determine whether the two conversion rates differ statistically."]
   charts:
-    - ["use a logarithmic scale on the vertical axis", "The vertical axis should be logarithmic", "make the y axis logarithmic", "can the plot have a log scale vertically"]
-    - ["draw a map coloured by sales per region", "I need a map that shows the sales of each region in colour", "colour the regions of a map by their sales", "show sales by region on a coloured map"]
+    - ["histogram of these ages", "Could you turn the respondents' ages into a nice picture, with one bar for each decade?", "plot the age distribtion pls", "I require a diagram showing how many participants fall into each age band."]
+    - ["bigger tick labels on the scatter plot", "People at the back can't read my graph, could you enlarge the labels and the dots?", "x axis text is tiny and overlaping, fix it", "Please redraw Figure 2 with larger markers and a legible key."]
   calendar:
-    - ["push the weekly meeting back by one hour", "Move our weekly meeting one hour later", "please make the weekly meeting start an hour later", "the weekly should be an hour later"]
-    - ["am I free next Tuesday at noon", "Do I have anything next Tuesday at noon", "is next Tuesday at twelve still free in my calendar", "check my calendar for Tuesday noon next week"]
+    - ["30 min with Priya and Tom next week", "Could you see when Priya, Tom and I are all available and send round an invite?", "shedule a catchup w priya + tom, tues or weds", "Please put half an hour in our diaries for a call with Ms Nair and Mr Baker."]
+    - ["push my 1:1 to Friday", "I can't make Thursday's one-to-one, can we do it a day later?", "double booked thurs at 3, reschedual the one with Dana", "Something's come up at school, so would you shift my three o'clock meeting to Friday morning?"]
   letters:
-    - ["thank the guests for coming to our opening", "Write a thank you note to the guests of our opening", "a note of thanks to everybody who came to the opening", "please write to the guests and thank them for coming to the opening"]
-    - ["remind the tenant politely that the rent is late", "Write a friendly reminder to the tenant about the overdue rent", "the rent is overdue, send the tenant a polite reminder", "a polite letter to our tenant that the rent has not come"]
+    - ["thank-you note to a retiring client", "Mrs Olsen is retiring after twenty years as our client and I'd like to send her a few warm lines. Can you write them?", "help me word a farewell emial to a longtime client", "Please compose a formal letter of appreciation to Mrs Olsen on her retirement."]
+    - ["answer Mark, decline nicely", "I don't know how to tell Mark no without sounding rude, could you write the response?", "need a freindly mail turning down marks invitation", "Please prepare a courteous message to Mr Hill conveying our regrets."]
   legal:
-    - ["are we allowed to record customer calls", "May we legally record calls with customers", "is it lawful to record the phone calls of our customers", "does the law permit recording customer calls"]
-    - ["add a clause about late payment to the contract", "The contract needs a clause on late payments", "draft a late payment clause for this contract", "please put something about paying late into the contract"]
+    - ["is this non-compete enforceable", "The agreement says I can't work for a rival for three years. Would that hold up in court?", "am i legaly bound by the noncompete i signed", "Please advise on the validity of the restrictive covenant in section 12."]
+    - ["GPL library in a closed product, allowed?", "We'd like to sell an app with a GPL component inside. Could we get sued for that?", "what does the gpl lisence oblige us to do if we sell our app", "I don't understand whether copyleft terms give us the right to distribute this commercially."]
   hiring:
-    - ["invite the three best applicants to an interview", "Please ask the top three applicants in for an interview", "the best three candidates should be invited to interviews", "set up interviews with the three strongest candidates"]
-    - ["does this candidate have experience with children", "Has the candidate worked with children before", "check the CV for experience with children", "find out from her CV if she has ever worked with children"]
+    - ["vacancy post for a warehouse lead", "Our warehouse supervisor is leaving and we need to recruit a new one. Can you put something together for Indeed?", "need a job listing, warehouse manger, full time", "We haven't advertised the open supervisor position yet, please prepare the posting."]
+    - ["shortlist five from these resumes", "Eighty people applied to be our receptionist and I can't get through them all. Who's worth meeting?", "rank the front desk canidates by experience", "Please assess the applications for the reception role and recommend the strongest."]
   travel:
-    - ["reserve two seats on the night train to Vienna", "Book two seats on the Vienna night train", "I need two places on the night train to Vienna", "two tickets for the sleeper to Vienna, please"]
-    - ["what is the cheapest way to get to Porto in May", "How do I get to Porto cheaply in May", "find the cheapest trip to Porto in May", "I want to travel to Porto in May for as little as possible"]
+    - ["Lisbon 4-7 May, plane plus room", "I'm off to a conference in Lisbon in May, could you sort out getting there and somewhere to stay?", "need a flihgt to lisbon and 3 nights near the centre", "I haven't got air tickets or accommodation for Lisbon yet, please reserve both."]
+    - ["missed connection in Frankfurt, rebook me", "I won't make the 6pm plane out of Frankfurt, is there a later one you can get me on?", "stuck at frankfurt airprot need another way to oslo tonight", "Please transfer my Lufthansa ticket to the next departure for Oslo."]
   procurement:
-    - ["we are running out of coffee beans, order more", "Order more coffee beans, we have hardly any left", "please buy coffee beans, we are almost out", "the coffee beans are nearly gone, get some"]
-    - ["get three quotes for new laptops", "Ask three suppliers for an offer on new laptops", "I want three offers for the new laptops", "collect quotes from three vendors for laptops"]
+    - ["three quotes for 20 standing desks", "We're furnishing the new floor. Could you ask a few dealers what they'd want for twenty desks?", "find a suplier for 20 desks, best bulk price", "Please invite bids from furniture vendors for twenty workstations."]
+    - ["raise a PO for toner and paper", "We can't print, the toner and paper have run out. Can you get more from our wholesaler?", "reorder 10 boxes of A4 and some cartriges for the office", "The stationery cupboard needs restocking; kindly purchase the usual quantities."]
   manuals:
-    - ["document the command line options of the tool", "The command line options of the tool need documentation", "write documentation for the options of our command line tool", "please describe every option of the tool in the docs"]
-    - ["there is a mistake in chapter two of the manual", "Chapter two of the manual contains an error", "correct the error in the second chapter of the handbook", "I found something wrong in chapter two of the manual"]
+    - ["quickstart page for our CLI", "Newcomers can't figure out our command line tool, so could you write a getting started walkthrough?", "readme needs install and usage instrucions", "Please produce an introductory chapter for the command line user handbook."]
+    - ["update the docs for the new export dialog", "The help article on exporting doesn't match the screens any more, please rewrite the steps", "export section of the user guide is outdatted, redo it", "We redesigned exports last month and it'd be lovely if the manual described the new way."]
   moderation:
-    - ["delete all posts of this spammer", "Remove everything that this spammer has posted", "please take down all the posts by that spammer", "this spammer's posts must go, all of them"]
-    - ["I was insulted in the comments, do something", "Somebody insulted me in a comment, please act", "a user called me names in the comments", "what can you do about insults against me in the comments"]
+    - ["ban the troll in #general", "One member won't stop calling people idiots in the forum. Can you mute him?", "this guy keeps harrasing newbies in chat, kick him", "I wish to report a participant for bullying others and ask that he be suspended."]
+    - ["purge the crypto bot replies", "Our discussion board got flooded with bitcoin ads overnight, could you clear them out?", "cant see the real coments for all the scam links, delete that junk", "Please take down the unsolicited promotional posts in the members' area."]
   transcripts:
-    - ["write out what is said in this interview tape", "Transcribe the tape of this interview", "I need the interview tape in writing", "please type up the interview on this tape"]
-    - ["the subtitles are two seconds late", "Subtitles lag two seconds behind the video", "shift the subtitles by two seconds, they come too late", "the captions appear two seconds after the speech"]
+    - ["type up this voice memo", "I can't listen to audio right now, could you write out what she says word for word?", "need a transcirpt of the attached mp3", "I dictated some thoughts in the car this morning and would love to have them in writing."]
+    - ["SRT file for the webinar", "Deaf colleagues can't follow the webinar video, can you put the spoken words on screen?", "add subtitels to yesterdays webinar", "Please provide time-coded closed captioning for the recorded session."]
 
 hard:
-  billing: ["my bank shows that you took the amount again"]
-  accounts: ["it says that I do not exist when I try to come in"]
-  shipping: ["the van drove past my house and did not stop"]
-  returns: ["the zip of the jacket broke after a day"]
-  translation: ["my aunt in Lyon should be able to read this"]
-  summaries: ["tell me the gist of it before the meeting starts"]
-  code-review: ["would anybody else understand these lines in a year"]
-  debugging: ["on Windows the button does nothing at all"]
-  testing: ["how do we know that nothing else broke"]
-  deployment: ["put the fix live before the customers wake up"]
-  database: ["the report waits forever for the orders of 2019"]
-  security: ["my laptop with customer files was stolen"]
-  monitoring: ["customers say that the site was slow at lunchtime"]
-  research: ["do whales really sing to each other"]
-  analysis: ["who are our most loyal buyers and what have they in common"]
-  charts: ["I would like to see how it went up and down over the year"]
-  calendar: ["when could all four of us talk for an hour"]
-  letters: ["say no to him without making him angry"]
-  legal: ["the builder did not finish, what are our rights"]
-  hiring: ["we need another pair of hands in the kitchen"]
-  travel: ["how do I get from the airport to the old town"]
-  procurement: ["the chairs in the meeting room are falling apart"]
-  manuals: ["new people never find the button for exports"]
-  moderation: ["somebody pretends to be our chairwoman in the forum"]
-  transcripts: ["the minister speaks too fast, I want to read along"]
+  billing: ["you promised nineteen a month and helped yourselves to twenty-nine", "I moved to the small plan but it still costs me the same"]
+  accounts: ["three wrong guesses and now it tells me to contact an administrator", "I got married and your site still greets me as Miss Weber"]
+  shipping: ["my lamp has apparently been sitting in Leipzig for nine days"]
+  returns: ["opened the box and the teapot was in four pieces"]
+  translation: ["the team in Seoul needs to read this and none of them has any English"]
+  summaries: ["forty pages, and I have two minutes: what do I need to know"]
+  code-review: ["anything you'd object to in these three commits?"]
+  debugging: ["since yesterday the total comes out as NaN"]
+  testing: ["same commit, same assertions, green one run and red the next"]
+  deployment: ["put yesterday's version back live, quickly"]
+  database: ["I ran DELETE without a WHERE, do we have last night's dump?"]
+  security: ["all our files end in .locked and there's a note asking for bitcoin", "somebody has been trying root on port 22 all night"]
+  monitoring: ["did we make our three nines in June?"]
+  research: ["what is actually known about microplastics in tap water, and who says so"]
+  analysis: ["going by this sheet, do we really sell more when it rains?"]
+  charts: ["show each region's share as a slice of a circle"]
+  calendar: ["keep my Wednesday afternoons clear from now on", "have I got anything on after lunch tomorrow"]
+  letters: ["what I wrote to Jen sounds furious, soften it before I hit send"]
+  legal: ["a competitor has started using a name almost identical to ours, can we make them stop"]
+  hiring: ["what should I ask the woman who's coming in about the bookkeeper opening"]
+  travel: ["will they let me into Vietnam on an Irish passport", "I need a bed in Lyon on the twelfth"]
+  procurement: ["see if Dell will knock ten percent off if we take fifty"]
+  manuals: ["only Pete knows how to operate the tool, we need that written down for everyone"]
+  moderation: ["six members flagged this meme, should it stay up?"]
+  transcripts: ["two hours of tape, and I need every word on paper"]
 
 unmatched:
-  - my tooth hurts when I drink something cold
-  - how long should I boil an egg
-  - what a lovely sunset
-  - the dog next door never stops barking
-  - recommend me a novel for the holidays
-  - how do I knit a scarf
-  - tell me how to grow tomatoes on a balcony
-  - who wrote this symphony
-  - I cannot fall asleep
-  - is a tomato a fruit
-  - my bicycle has a flat tyre
-  - hello, are you there
+  - why are the leaves on my basil going yellow
+  - good name for a ginger kitten?
+  - I can't get the baby to sleep
+  - who won the match last night
+  - tell me a joke about penguins
+  - is it going to snow this weekend
+  - how do you get red wine out of a carpet
+  - my bike chain keeps slipping off
+  - morning, how's it going
+  - what can I cook with leeks and feta
+  - easiest chords to learn on ukelele
+  - I had the strangest dream about my old school
+  - does a green tie go with a navy suit
+  - stretches for a stiff neck
+  - the kitchen tap won't stop dripping
+  - recommend a film for a rainy Sunday
+  - how does castling work in chess
+  - haha fair enough
+  - My sister and I have fallen out and I feel awful about it.
+  - dim the living room lights
+  - how much wool for a scarf
+  - do you believe in free will
+  - our dog barks at every pigeon
+  - put on some jazz
+  - sorry, wrong window
+  - party games for six year olds
+  - I finally ran ten kilometres today!
+  - any trick to paralel parking
+  - make up a limerick about the moon
+  - no idea where I left my glasses
+
+negated:
+  - "Don't refund that charge, it was correct after all."
+  - "no need to reset my password, I remembered it"
+  - "You can stop tracking the parcel, it's here."
+  - "Forget the exchange, I'm keeping the jacket."
+  - "Please do not translate this."
+  - "skip the summary, I'll read the whole thing"
+  - "Hold off on reviewing my pull request."
+  - "quit chasing that crash, it isn't worth it"
+  - "I'd rather you didn't write tests for this one."
+  - "Under no circumstances deploy to production today."
+  - "leave the database schema alone"
+  - "The vulnerability scan is off, stand down."
+  - "dont bother setting up those server alerts"
+  - "Never mind looking for papers on it."
+  - "We no longer need the sales forecast."
+  - "no chart, thanks"
+  - "Let's not schedule a meeting for this."
+  - "Scratch that email I asked you to draft."
+  - "Kindly refrain from reviewing the contract."
+  - "Nobody is to screen any more CVs until further notice."
+  - "On second thought, don't book me any flights."
+  - "You must not order anything from that supplier."
+  - "I withdraw my request for a tutorial."
+  - "do NOT ban him or remove his comments"
+  - "Transcribing the interview won't be necessary."

@@ -23,6 +23,7 @@ from coordq.fleet.semantic.calibration import similarity_for, threshold_for
 from coordq.fleet.semantic.evaluation import evaluate_router
 from coordq.fleet.semantic.evaluation_set import (
     HARD,
+    NEGATED,
     REQUESTS,
     UNMATCHED,
     read_labelled,
@@ -55,11 +56,16 @@ def test_the_held_out_set_was_not_used_for_tuning() -> None:
     requests = Counter((one.route, one.request) for one in held.texts if one.kind == REQUESTS)
     said = {folded(text) for route in tuned.file.routes.values() for text in route.texts}
 
-    assert len(texts) == len(held.texts) == 237
+    assert len(texts) == len(held.texts) == 285
     assert Counter(requests.values()) == {4: 50}
     assert Counter(route for route, _ in requests) == dict.fromkeys(tuned.file.routes, 2)
-    assert Counter(one.kind for one in held.texts)[HARD] == 25
-    assert not texts & (said | {folded(one.text) for one in tuned.texts})
+    assert Counter(one.kind for one in held.texts) == {
+        REQUESTS: 200,
+        HARD: 30,
+        UNMATCHED: 30,
+        NEGATED: 25,
+    }
+    assert not texts & (said | {folded(one.text) for one in tuned.texts + development_set().texts})
 
 
 def test_the_file_of_routes_has_those_of_the_tuning_set() -> None:
