@@ -18,8 +18,8 @@ refused_namespace: Final[ContextVar[str | None]] = ContextVar("refused_namespace
 """The namespace whose tasks the caller runs; "" allows all waits."""
 served_namespaces: Final[set[str]] = set()
 """The same for a whole process: a thread that a handler starts inherits no context variable."""
-while_blocked: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
-    "while_blocked", default=nullcontext
+blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
+    "blocking_call_hook", default=nullcontext
 )
 """Is entered while a thread waits in a blocking command of Redis."""
 current_claims: Final[ContextVar[Sequence[Any]]] = ContextVar("coordq_claims", default=())

@@ -27,7 +27,7 @@ def redis_now_ms() -> int:
     return time.monotonic_ns() // 1_000_000 + offset_ms
 
 
-def follow_redis(redis_ms: int, *, asked_ms: int) -> bool:
+def sync_with_redis(redis_ms: int, *, asked_ms: int) -> bool:
     """Note the time that Redis has just answered; true if `redis_now_ms` steps back because of it.
 
     asked_ms: `now_ms` before the question.

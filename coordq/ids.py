@@ -71,7 +71,7 @@ def new_id(shard: int = 0) -> str:
         return (_prefixes.get(shard) or _make_prefix(shard)) + _PAIRS[_counter]
 
 
-def forget_last_time() -> None:
+def allow_earlier_ids() -> None:
     """Let the next id have an earlier time than the last one, which came from a wrong clock."""
     global _last_ms  # noqa: PLW0603 - the generator is process-wide state
     with _lock:

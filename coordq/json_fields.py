@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final
 READ_DEPTH_MAX: Final = 300
 """Deeper than coordq writes JSON, and flat enough for the recursive code that handles it next."""
 _DIGITS_AS_0: Final = bytes.maketrans(b"123456789", b"000000000")
-_MAY_BE_UNUSABLE: Final = re.compile(rb"00{19}|0[eE]|NaN|Infinity|\\u[dD]|\xed|\x00")
+_MAY_NEED_SANITIZING: Final = re.compile(rb"00{19}|0[eE]|NaN|Infinity|\\u[dD]|\xed|\x00")
 
 
 class JSONFields:
@@ -94,14 +94,18 @@ def parse_object(text: bytes | str) -> dict[str, Any]:
     if not isinstance(found, dict):
         return {}
     raw = text.encode(errors="surrogatepass") if isinstance(text, str) else text
-    return dict(_usable(found)) if _MAY_BE_UNUSABLE.search(raw.translate(_DIGITS_AS_0)) else found
+    return (
+        dict(_sanitize(found))
+        if _MAY_NEED_SANITIZING.search(raw.translate(_DIGITS_AS_0))
+        else found
+    )
 
 
-def _usable(value: Any) -> Any:
+def _sanitize(value: Any) -> Any:
     if isinstance(value, dict):
-        return dict(zip(map(_usable, value), map(_usable, value.values()), strict=True))
+        return dict(zip(map(_sanitize, value), map(_sanitize, value.values()), strict=True))
     if isinstance(value, list):
-        return list(map(_usable, value))
+        return list(map(_sanitize, value))
     if isinstance(value, str):
         return value.encode(errors="replace").decode()
     return value if value is None or abs(value) < 2**64 else 0

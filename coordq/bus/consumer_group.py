@@ -101,7 +101,7 @@ def new_group(name: str, *patterns: str, **options: Any) -> ConsumerGroup:
     return ConsumerGroup(name, tuple(patterns), **values)
 
 
-def named_settings(options: dict[str, Any]) -> tuple[int, ...]:
+def explicit_settings(options: dict[str, Any]) -> tuple[int, ...]:
     """The positions in `ConsumerGroup.text`, from 1, of the options that have a value."""
     return tuple(at for at, option in enumerate(_FIELDS, 1) if options.get(option) is not None)
 

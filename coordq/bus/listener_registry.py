@@ -55,7 +55,7 @@ def register_subscription(
     action: Literal["join", "renew", "leave"],
     named: Sequence[int] = (),
 ) -> Call[int]:
-    """The same for a subscription. named: the settings that it changes, from `named_settings`."""
+    """Like `register_listeners`, for a subscription. named: its `explicit_settings`."""
     version = hashlib.sha256(" ".join(group.patterns).encode()).hexdigest()[:12]
     args: tuple[str | int, ...] = (action, consumer, group.name, version, group.text(), *named)
     return Call("bus/register_listeners", shard, args, int)

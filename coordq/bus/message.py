@@ -24,7 +24,7 @@ from coordq.number_validation import is_number, is_whole
 
 TEXT_MAX: Final = 200
 """Characters of texts in the envelope, such as the sender."""
-WRITTEN_MAX: Final = 4096
+OTHER_READINGS_MAX: Final = 4096
 EXPIRES_MAX_S: Final = 365 * 86_400
 SCHEMA_MAX: Final = 1_000_000
 
@@ -68,8 +68,8 @@ class Message(NamedTuple):
     """How many messages in a row have led to this one, each through a listener."""
     via: str = ""
     """The last channels of those messages, each once, separated by spaces."""
-    written: str = ""
-    """Other readings of fields that were typed as key=value, see `work/written_values.py`."""
+    other_readings: str = ""
+    """Other readings of fields that were typed as key=value, see `work/ambiguous_values.py`."""
 
     @property
     def topic(self) -> str:
@@ -83,7 +83,7 @@ class Message(NamedTuple):
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, without what only coordq needs."""
-        hidden = ("reply_to", "topology_version", "clock", "hops", "via", "written")
+        hidden = ("reply_to", "topology_version", "clock", "hops", "via", "other_readings")
         values = {name: one for name, one in self._asdict().items() if name not in hidden}
         return {**values, "sent_ms": self.sent_ms}
 
@@ -135,7 +135,7 @@ def new_template(
     topology_version: int = 0,
     hops: int = 0,
     via: str = "",
-    written: str = "",
+    other_readings: str = "",
     expires: float | timedelta | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
@@ -158,7 +158,7 @@ def new_template(
         "topology_version": topology_version or "",
         "hops": hops or "",
         "via": via,
-        "written": written,
+        "other_readings": other_readings,
     }
     return EnvelopeTemplate(lane, _encode_fields(fields), _expires_ms(expires), compress)
 
@@ -242,7 +242,7 @@ _ENCODED: Final[dict[str, tuple[str, Callable[[str, object], object]]]] = {
     "topology_version": ("v", _check_version),
     "hops": ("h", _check_version),
     "via": ("w", _check_text),
-    "written": ("u", partial(_check_text, longest=WRITTEN_MAX)),
+    "other_readings": ("u", partial(_check_text, longest=OTHER_READINGS_MAX)),
 }
 _ONLY_ID: Final = 30
 """Bytes of an envelope with only an id, as most messages have."""
@@ -258,7 +258,7 @@ _FIELDS: Final = {
     "v": ("topology_version", int),
     "h": ("hops", int),
     "w": ("via", str),
-    "u": ("written", str),
+    "u": ("other_readings", str),
 }
 
 

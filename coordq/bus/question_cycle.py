@@ -9,12 +9,12 @@ from typing import NamedTuple
 from coordq.engine.call import Argument, Call
 
 
-class Hold(NamedTuple):
+class HeldResource(NamedTuple):
     """Something that a running listener has, and that a question may need."""
 
     name: str
-    """The id of the question that it answers, `turn_of`, `order_of`, or the channel of a listener
-    with a `concurrency` of its own."""
+    """The id of the question that it answers, `turn_resource`, `order_resource`, or the channel of
+    a listener with a `concurrency` of its own."""
     limit: int = 1
     """How many runs can have it at once."""
     only_kind: str = ""
@@ -26,29 +26,29 @@ class QuestionWait(NamedTuple):
     """A listener's wait for one answer."""
 
     id: str
-    """From `new_id`: the newest wait of a circle is refused."""
+    """From `new_id`: the newest wait of a cycle is refused."""
     agent: str
     run: str
     """Identifies the run of the listener, which may wait for several answers."""
     kind: str
     needs: Sequence[str]
-    """Names of holds."""
+    """Names of resources."""
 
 
-def turn_of(session_id: str, participant: str) -> str:
-    """The name of the hold of a participant, who handles one turn of a session at a time."""
+def turn_resource(session_id: str, participant: str) -> str:
+    """The name of the resource of a participant, who handles one turn of a session at a time."""
     return f"~{session_id}@{participant}"
 
 
-def order_of(channel: str) -> str:
-    """The name of the hold of an ordered group, which handles one message at a time."""
+def order_resource(channel: str) -> str:
+    """The name of the resource of an ordered group, which handles one message at a time."""
     return f"={channel}"
 
 
 def find_question_cycle(
-    wait: QuestionWait, holds: Sequence[Hold], since_ms: int = 0
+    wait: QuestionWait, holds: Sequence[HeldResource], since_ms: int = 0
 ) -> Call[tuple[int, list[str]]]:
-    """Record a wait. Returns `since_ms` for the next call, and the agents of its circle, if any."""
+    """Record a wait. Returns `since_ms` for the next call, and the agents of its cycle, if any."""
     args: list[Argument] = [since_ms]
     args += (json.dumps(wait._asdict() | hold._asdict()) for hold in holds)
     return Call(

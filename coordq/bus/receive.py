@@ -79,7 +79,7 @@ class Settlement:
     verdict: str
     """a (acknowledged), n (rejected), r (returned, which is no delivery) or d (dead letter).
 
-    Workers also use p (returned and parked for a listener) and s (a suspect begins to run).
+    Workers also use p (returned and deferred for a listener) and s (a suspect begins to run).
     """
     group: str
     place: str

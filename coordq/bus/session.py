@@ -14,6 +14,7 @@ from typing import Any, Final
 from coordq.bus.message import Message, OutgoingMessage, encode_message
 from coordq.bus.reply import reply
 from coordq.bus.session_view import SessionView, Turn, read_turn, read_view
+from coordq.content_hash import digest
 from coordq.engine.call import Argument, Call
 from coordq.errors import (
     AgentNotFound,
@@ -26,7 +27,6 @@ from coordq.errors import (
     SessionNotFound,
 )
 from coordq.ids import shard_of
-from coordq.repeats import digest
 
 ORDERS: Final = ("free", "round-robin")
 TURNS: Final = 1_000

@@ -128,7 +128,7 @@ def _read_participants(
     return tuple(participant for _, participant in sorted(found, key=lambda pair: pair[0]))
 
 
-def _read_about(text: str) -> Any:
+def _json_or_text(text: str) -> Any:
     try:
         return read_json(text)
     except ValueError:
@@ -159,7 +159,7 @@ def read_view(
     return SessionView(
         id=session_id,
         state=fields.get("state", ""),
-        about=_read_about(fields.get("about") or "null"),
+        about=_json_or_text(fields.get("about") or "null"),
         opened_by=fields.get("by", ""),
         opened_ms=number("opened"),
         closed_ms=number("closed"),

@@ -23,7 +23,7 @@ _log = logging.getLogger("coordq")
 class GroupMember:
     """Joins a group, receives from it, shows that it is alive, and leaves.
 
-    named: the settings that it changes in an existing group, from `named_settings`.
+    named: the settings that it changes in an existing group, from `explicit_settings`.
     """
 
     def __init__(

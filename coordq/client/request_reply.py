@@ -12,6 +12,7 @@ from coordq.bus.reply import Reply
 from coordq.client.operations.operation import Operation
 from coordq.client.operations.publish import PublishResult
 from coordq.clock import monotonic
+from coordq.content_hash import digest
 from coordq.errors import (
     AnswerRestarted,
     AskFailed,
@@ -25,11 +26,10 @@ from coordq.errors import (
     WaitTimeout,
 )
 from coordq.ids import new_id
-from coordq.repeats import digest
 from coordq.work.options import to_seconds
 
 TOPIC: Final = "topic:"
-PASSED_ON: Final[dict[str, type[CoordqError]]] = {
+PROPAGATED_ERRORS: Final[dict[str, type[CoordqError]]] = {
     error.code: error for error in (QuestionCycle, HopLimitExceeded)
 }
 """Errors that an asker raises as they are, so that no handler on the way back is retried."""
@@ -90,7 +90,7 @@ class CycleDetector:
     def check(self, needs: Sequence[str]) -> Operation[None]:
         """Tells Redis that the listener still waits. Raises QuestionCycle.
 
-        needs: names of the holds that keep the question from being answered.
+        needs: names of the resources that keep the question from being answered.
         """
         claim = self._claim
         if claim is None or not needs or not (holds := claim.holds()):
@@ -103,7 +103,7 @@ class CycleDetector:
             return  # the answer may come all the same
         if cycle:
             text = (
-                f"Questions wait for each other in a circle: {' -> '.join(cycle)}. Let {agent!r} "
+                f"Questions wait for each other in a cycle: {' -> '.join(cycle)}. Let {agent!r} "
                 "answer without asking, or send a message that needs no answer."
             )
             raise QuestionCycle(text, error={"code": QuestionCycle.code, "message": text}, by=agent)
@@ -165,7 +165,7 @@ class ReplyCollector:
     def _failed(self, reply: Reply) -> CoordqError:
         error = reply.body if isinstance(reply.body, dict) else {}
         text = str(error.get("message") or reply.body)
-        kind = PASSED_ON.get(str(error.get("code")))
+        kind = PROPAGATED_ERRORS.get(str(error.get("code")))
         if kind is None:
             kind, text = AskFailed, f"{reply.sender} answered {self._to!r} with an error: {text}"
         return kind(text, error=reply.body, by=reply.sender)

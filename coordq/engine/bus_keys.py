@@ -78,9 +78,9 @@ def marker(root: str, group: str) -> str:
     return f"{root}bus:marker:{group}"
 
 
-def parked(root: str, group: str, route: str) -> str:
+def deferred(root: str, group: str, route: str) -> str:
     """Messages that wait for one listener: ZSET, expires, see lua/lib/listener_delivery.lua."""
-    return f"{root}bus:parked:{group}|{route}"
+    return f"{root}bus:deferred:{group}|{route}"
 
 
 def delivery_notes(root: str, group: str) -> str:
@@ -148,9 +148,9 @@ def replies(root: str, requester: str) -> str:
     return f"{root}bus:replies:{requester}"
 
 
-def question_waits(root: str, hold: str) -> str:
+def question_waits(root: str, resource: str) -> str:
     """Listeners that wait for an answer, by what they hold: ZSET, first shard only, expires."""
-    return f"{root}bus:question-waits:{hold}"
+    return f"{root}bus:question-waits:{resource}"
 
 
 def session(root: str, session_id: str) -> str:

@@ -339,7 +339,7 @@ def permit_request(root: str, task_id: str) -> str:
 
 
 def outbox(root: str, target: str) -> str:
-    """Messages for another shard: ZSET, see lua/lib/outbox.lua."""
+    """Changes that another shard has to apply: ZSET, see lua/lib/outbox.lua."""
     return f"{root}outbox:{target}"
 
 
@@ -354,17 +354,17 @@ def probed(root: str, visit: str) -> str:
 
 
 def outboxes(root: str) -> str:
-    """Shards for which there are messages: SET."""
+    """Shards for which the outbox has entries: SET."""
     return f"{root}outboxes"
 
 
 def outbox_markers(root: str) -> str:
-    """Wakes a worker to pass on messages to another shard: ZSET."""
+    """Wakes a worker to flush the outbox for another shard: ZSET."""
     return f"{root}outbox-markers"
 
 
 def outbox_numbers(root: str) -> str:
-    """The last message that was sent, and the last one applied from each shard: HASH."""
+    """The last outbox entry that was sent, and the last one applied from each shard: HASH."""
     return f"{root}outbox-numbers"
 
 

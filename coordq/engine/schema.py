@@ -12,7 +12,7 @@ from coordq import clock
 from coordq.engine.call import Call
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import EvictionEnabled, SchemaMismatch, ServerTooOld
-from coordq.ids import SHARDS_MAX, forget_last_time
+from coordq.ids import SHARDS_MAX, allow_earlier_ids
 
 SCHEMA: Final = 2
 OLDEST_SERVER: Final = (6, 2)
@@ -53,8 +53,8 @@ def check(info: bytes, address: RedisURL) -> None:
 def compare_clocks(info: bytes, *, asked_ms: int) -> None:
     """Let ids and ages follow the server's clock if ours is wrong. asked_ms: when INFO was sent."""
     micros = read_info(info).get("server_time_usec", "")
-    if micros.isdecimal() and clock.follow_redis(int(micros) // 1000, asked_ms=asked_ms):
-        forget_last_time()
+    if micros.isdecimal() and clock.sync_with_redis(int(micros) // 1000, asked_ms=asked_ms):
+        allow_earlier_ids()
 
 
 def _number(text: Any) -> int | None:

@@ -17,7 +17,7 @@ from typing import Any, Protocol, Self, TypeVar
 import redis
 
 from coordq import clock
-from coordq.blocking_waits import while_blocked
+from coordq.blocking_waits import blocking_call_hook
 from coordq.engine import fake, rejection, replication, schema
 from coordq.engine.call import Argument, Call
 from coordq.engine.reconnect import retry_until_connected
@@ -140,7 +140,7 @@ class Engine:
 
         def execute_once(*, refresh: bool = True) -> Any:
             connection = self._get_connection(shard, refresh=refresh)
-            with while_blocked.get()() if timeout_s else nullcontext():
+            with blocking_call_hook.get()() if timeout_s else nullcontext():
                 return self._round_trip(connection, shard, packed, str(command[0]), timeout_s)
 
         try:

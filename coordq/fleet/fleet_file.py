@@ -23,8 +23,8 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from pydantic_core import ErrorDetails
 
 from coordq.config_file import unknown_key
-from coordq.data_file import parse, read_text
 from coordq.errors import InvalidFleetFile, InvalidName
+from coordq.file_reader import parse, read_text
 from coordq.fleet.fleet_file_fields import (
     DAY_S,
     URL,

@@ -1,6 +1,6 @@
-"""Passes the messages of one shard on to the others. See lua/lib/outbox.lua.
+"""Passes the outbox entries of one shard on to the others. See lua/lib/outbox.lua.
 
-Every worker does so. A relay keeps no state, so any number may work on the same messages.
+Every worker does so. A relay keeps no state, so any number may work on the same entries.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.runtime.redis_outages import RefusalBackoff
-from coordq.work.shards.outbox import deliver
+from coordq.work.shards.outbox import flush_outbox
 
 CHECK_S: Final = 2.0
-"""How often a relay looks for messages that another one has left when it died."""
+"""How often a relay looks for entries that another one has left when it died."""
 
 _log = logging.getLogger("coordq.worker")
 
 
-async def deliver_all(engine: AsyncEngine, *sources: int) -> int:
-    """Pass on the messages of these shards, by default of all; returns how many there were."""
+async def flush_outboxes(engine: AsyncEngine, *sources: int) -> int:
+    """Pass on the entries of these shards, by default of all; returns how many there were."""
     amount = 0
     for source in sources or range(engine.shards):
         for target in await _targets(engine, source):
-            amount += await run_operation_async(engine, deliver(source, target))
+            amount += await run_operation_async(engine, flush_outbox(source, target))
     return amount
 
 
@@ -55,7 +55,7 @@ class OutboxRelay:
         self._senders = BackgroundTasks()
 
     async def run(self) -> None:
-        """Pass messages on as they come, for ever."""
+        """Pass entries on as they come, for ever."""
         engine, refusals, check_at = self._engine, RefusalBackoff(_log), 0.0
         markers = keys.outbox_markers(keys.root(engine.namespace, self._source))
         connection = await engine.dedicated(self._source)
@@ -87,8 +87,8 @@ class OutboxRelay:
             pending.clear()
             try:
                 await run_operation_async(
-                    self._engine, deliver(self._source, target, until_empty=True)
+                    self._engine, flush_outbox(self._source, target, until_empty=True)
                 )
                 refusals.logged = False
             except CoordqError as error:
-                await refusals.pause(f"passing messages to shard {target}", error)
+                await refusals.pause(f"flushing the outbox for shard {target}", error)

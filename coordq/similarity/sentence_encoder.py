@@ -12,7 +12,7 @@ from coordq import settings
 from coordq.errors import InvalidSetting
 from coordq.json_fields import read_json
 from coordq.similarity.tokenizer import words
-from coordq.similarity.vector_matrix import unit
+from coordq.similarity.vector_matrix import normalize
 
 if TYPE_CHECKING:
     from coordq.similarity.embedder import Matrix
@@ -81,7 +81,7 @@ class SentenceEncoder:
     def encode(self, text: str) -> Matrix:
         """The model's own vector for a text, of length 1."""
         valid = text.encode(errors="replace").decode()  # without lone surrogates
-        return unit(self._transformer.encode(self._tokenizer.encode(valid).ids).mean(axis=0))
+        return normalize(self._transformer.encode(self._tokenizer.encode(valid).ids).mean(axis=0))
 
 
 def model_file(model: str, name: str) -> Path:

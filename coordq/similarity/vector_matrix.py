@@ -102,7 +102,7 @@ def cosine(row: Matrix, query: Matrix, inverse: float) -> float:
     return max(-1.0, min(1.0, round(float(row @ query) * float(inverse) * _ONE) / _ONE))
 
 
-def unit(vectors: Matrix) -> Matrix:
+def normalize(vectors: Matrix) -> Matrix:
     """A vector, or each row of a matrix, scaled to length 1; a zero vector stays one."""
     import numpy as np
 

@@ -45,7 +45,7 @@ def cancel_task(task_id: str, *, reason: str = "cancelled by request") -> Call[C
     return Call("work/cancel_task", shard_of(task_id), (task_id, reason[:200]), read)
 
 
-def cancel_with_rest(task_id: str, *, reason: str) -> Call[tuple[Cancellation, bool]]:
+def cancel_first_page(task_id: str, *, reason: str) -> Call[tuple[Cancellation, bool]]:
     """Like `cancel_task`; the reply also says whether descendants are left for `promote_due`."""
     call = cancel_task(task_id, reason=reason)
     return Call(

@@ -28,7 +28,7 @@ def as_spawn(
     TaskCancelled when the parent is being cancelled.
     """
     mode = ("d" if child.detached else "a") + ("!" if strict else "")
-    request = f"{claim_key} {task_id} {mode} {digest_of(child)} {child.key}"
+    request = f"{claim_key} {task_id} {mode} {spawn_digest(child)} {child.key}"
     parent = claim_key.partition("|")[0]
 
     def read(reply: Any) -> T:
@@ -76,7 +76,7 @@ def key_reused(child: SpawnRequest, first_id: str) -> SpawnKeyReused:
     )
 
 
-def digest_of(child: SpawnRequest) -> str:
+def spawn_digest(child: SpawnRequest) -> str:
     """A digest of the child's name and arguments that is the same in every process."""
     name = child.task if isinstance(child.task, str) else child.task.name
     return hashlib.blake2b(_canonical([name, child.args or {}]), digest_size=12).hexdigest()

@@ -10,10 +10,10 @@ ARGV[4]  join      1 for the first call of a process: what its predecessor held 
                    0. Followed by p when the consumer prefetches, see below
 ARGV[5]  groups    "group group ...": whose messages it wants, in order of preference. A worker adds lines: 1 to
                    interrupt its own wait for markers, else 0; then for each group "<want> <route> <want> ...": how
-                   many messages at most, and how many parked ones for each listener (see lib/listener_delivery)
+                   many messages at most, and how many deferred ones for each listener (see lib/listener_delivery)
 ARGV[6...]         settled messages, for one group and stream each:
          verdict   a acknowledged | n not acknowledged | r returned unhandled, which does not count as a
-                   delivery | d dead letter | p returned and parked | s a suspect begins to run alone
+                   delivery | d dead letter | p returned and deferred | s a suspect begins to run alone
          group, stream   a stream is <lane><channel>, see lib/channel
          how       a: bytes of h and b of all of them; else "<delay_ms> <reason>": n: how long until it is
                    delivered again; d, and n after the last delivery: why it is a dead letter; p: "<route> <tried>"
@@ -219,14 +219,14 @@ local function read_unread(group, settings, lane_end)
   end
 end
 
--- Keeps a due message where it is, if its consumer was extended or it is parked for a listener of this one.
+-- Keeps a due message where it is, if its consumer was extended or it is deferred for a listener of this one.
 local function postpone(group, settings, member, holder, note)
-  local PARKED_MS, moment = 10000, 0
+  local DEFERRED_MS, moment = 10000, 0
   if holder ~= NOBODY then
     moment = (tonumber(redis.call('GET', KEYS[1] .. 'bus:consumer-extended:' .. holder) or 0) or 0) + settings.visibility
   elseif note.route ~= '' and string.find(limits, ' ' .. note.route .. ' ', 1, true)
-    and redis.call('ZSCORE', parked_key(group, note.route), member) then
-    moment = now + PARKED_MS
+    and redis.call('ZSCORE', deferred_key(group, note.route), member) then
+    moment = now + DEFERRED_MS
   end
   if moment <= now then return false end
   redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, string.format('%.0f', moment), member)
@@ -236,7 +236,7 @@ end
 -- Brings the note of a message up to date before it is delivered again, and the deliveries of its pending entry.
 local function update_note(group, settings, stream, pending_entry, note)
   local member = stream .. ' ' .. pending_entry[1]
-  if note.route ~= '' then redis.call('ZREM', parked_key(group, note.route), member) end
+  if note.route ~= '' then redis.call('ZREM', deferred_key(group, note.route), member) end
   note.route = ''
   if is_worker and pending_entry[2] ~= NOBODY then
     pending_entry[4] = count_crash(note, pending_entry[4], settings.deliveries)
@@ -352,7 +352,7 @@ local function return_message(verdict, group, stream, how, id, attempt)
   if verdict == 'r' or verdict == 'p' then
     redis.call('XCLAIM', key, group, NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')
     redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, delay == '0' and due_in_order(id) or moment, member)
-    if verdict == 'p' then return park(group, member, reason) end
+    if verdict == 'p' then return defer(group, member, reason) end
     return add_markers(group, 1)
   end
   if verdict == 'd' then
@@ -399,11 +399,11 @@ local function receive_from(group, deliver, ...)
   left, group.left, group.stale = before - taken, group.left - taken, true
 end
 
--- Returns the listeners of a group that have room and parked messages; nil without any.
+-- Returns the listeners of a group that have room and deferred messages; nil without any.
 local function routes_with_messages(group)
   local routes
   for name, want in string.gmatch(group.route_limits, ' (%w+) (%d+)') do
-    if want ~= '0' and redis.call('EXISTS', parked_key(group.name, name)) == 1 then
+    if want ~= '0' and redis.call('EXISTS', deferred_key(group.name, name)) == 1 then
       routes = routes or {}
       routes[#routes + 1] = { name = name, left = tonumber(want) }
     end
@@ -411,10 +411,10 @@ local function routes_with_messages(group)
   return routes
 end
 
--- Delivers parked messages of all lanes up to `lane_end`.
-local function read_parked(group, settings, lane_end, routes)
+-- Delivers deferred messages of all lanes up to `lane_end`.
+local function read_deferred(group, settings, lane_end, routes)
   for _, route in ipairs(routes) do
-    local key, most = parked_key(group, route.name), math.min(left, route.left)
+    local key, most = deferred_key(group, route.name), math.min(left, route.left)
     for _, member in ipairs(most > 0 and redis.call('ZRANGEBYSCORE', key, '-inf', lane_end, 'LIMIT', 0, most) or {}) do
       redis.call('ZREM', key, member)
       route.left = route.left - 1
@@ -423,9 +423,9 @@ local function read_parked(group, settings, lane_end, routes)
   end
 end
 
--- Delivers the messages of a lane; parked ones are older than the unread.
+-- Delivers the messages of a lane; deferred ones are older than the unread.
 local function receive_lane(group, lane, lane_end)
-  if group.routes then receive_from(group, read_parked, lane_end, group.routes) end
+  if group.routes then receive_from(group, read_deferred, lane_end, group.routes) end
   if group.stale or group.head and string.sub(group.head, 1, 1) == lane then
     receive_from(group, read_unread, lane_end)
   end

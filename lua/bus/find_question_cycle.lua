@@ -4,12 +4,12 @@ bus/find_question_cycle: records that a listener waits for an answer, and finds 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  since_ms  what the first call for this wait has returned; 0 in that call
-ARGV[2...]         JSON for each thing that the listener holds: the fields of QuestionWait and of Hold
+ARGV[2...]         JSON for each thing that the listener holds: the fields of QuestionWait and of HeldResource
 
-Returns  {since_ms, {agent, ...}}: the circle from this agent back to it, or none. With a circle the wait is removed,
+Returns  {since_ms, {agent, ...}}: the cycle from this agent back to it, or none. With a cycle the wait is removed,
          so that no other wait of it is refused.
 
-ZSET bus:question-waits:<hold>: that JSON -> when the wait was last confirmed. Askers confirm at least every second.
+ZSET bus:question-waits:<resource>: that JSON -> when the wait was last confirmed. Askers confirm at least every second.
 Only older waits count that were confirmed after this one began, so a wait that has ended or whose process was killed
 needs no removal. At most 200 waits are read.
 ]]
@@ -28,7 +28,7 @@ local mine = cjson.decode(ARGV[2])
 local fresh = string.format('%.0f', math.max(tonumber(ARGV[1]), now - FRESH_MS))
 local waits, stuck, holders = { mine }, { [mine.id] = true }, {}
 
--- Returns a stored wait if its hold delays questions of this kind; fails for what coordq did not write.
+-- Returns a stored wait if its resource delays questions of this kind; fails for what coordq did not write.
 local function read_holder(text, kind)
   local wait = cjson.decode(text)
   assert(wait.limit > 0 and wait.run .. wait.agent .. wait.kind .. table.concat(wait.needs))
@@ -38,7 +38,7 @@ local function read_holder(text, kind)
   return wait.id <= mine.id and (wait.only_kind == '' or wait.only_kind == kind) and wait
 end
 
--- Returns the waits of those who have a hold, and adds new ones to `waits`.
+-- Returns the waits of those who have a resource, and adds new ones to `waits`.
 local function holders_of(name, kind)
   local found = holders[name .. ' ' .. kind]
   if found then return found end
@@ -56,7 +56,7 @@ local function holders_of(name, kind)
   return found
 end
 
--- Whether stuck runs have all of a hold.
+-- Whether stuck runs have all of a resource.
 local function is_exhausted(list)
   local runs, amount = {}, 0
   for _, wait in ipairs(list) do
@@ -70,7 +70,7 @@ for _, wait in ipairs(waits) do -- grows meanwhile
   for _, name in ipairs(wait.needs) do holders_of(name, wait.kind) end
 end
 
--- All count as stuck at first. A wait that needs no exhausted hold will end, which may free others.
+-- All count as stuck at first. A wait that needs no exhausted resource will end, which may free others.
 repeat
   local changed = false
   for _, list in pairs(holders) do list.exhausted = nil end
@@ -86,7 +86,7 @@ repeat
   if not stuck[mine.id] then return { ARGV[1], {} } end
 until not changed
 
--- The shortest way back. There is none for a wait that is only behind a circle of others.
+-- The shortest way back. There is none for a wait that is only behind a cycle of others.
 local reached = { mine }
 for _, wait in ipairs(reached) do -- grows meanwhile
   if wait ~= mine and wait.id == mine.id then

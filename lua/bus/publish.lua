@@ -19,7 +19,7 @@ to 110 %; a single message always fits into an empty channel. After the first th
 batch is taken, nor of a later batch for that channel and lane. wait: a token in bus:space:<lane><channel> says when
 there is room. shed: low messages that nobody holds become dead letters to make room for normal and critical ones.
 loop: as wait, with 10,000 entries and 32 MiB more, for listeners whose own messages take up the room.
-Groups that are gone keep no channel full: see lib/gone_groups.
+Groups that are gone keep no channel full: see lib/drop_inactive_groups.
 ]]
 --- @include lib/clock
 --- @include lib/topic
@@ -40,10 +40,10 @@ local function get_eviction()
   return evict_low
 end
 
-local drop_gone = nil
-local function get_drop_gone()
---- @include lib/gone_groups
-  return drop_gone_groups
+local drop_inactive = nil
+local function get_drop_inactive()
+--- @include lib/drop_inactive_groups
+  return drop_inactive_groups
 end
 
 -- Loads the groups of a channel, how many of them stay, and how many entries it has; once in a call.
@@ -115,8 +115,8 @@ local function publish_batch(name, lane, at, amount)
     used_channels[#used_channels + 1], used_channels[#used_channels + 2] = moment, name
   end
   if #added == amount then return channel.active_groups, amount end
-  drop_gone = drop_gone or get_drop_gone()
-  if not drop_gone(channel) then return channel.active_groups, #added end
+  drop_inactive = drop_inactive or get_drop_inactive()
+  if not drop_inactive(channel) then return channel.active_groups, #added end
   channel.group_states, full[stream] = nil, nil
   local receivers, taken = publish_batch(name, lane, at + 3 * #added, amount - #added)
   return receivers, #added + taken

@@ -1,13 +1,13 @@
 --[[
-lib/listener_delivery: parks messages for one listener of a group, and finds those that crash their worker.
+lib/listener_delivery: defers messages for one listener of a group, and finds those that crash their worker.
 
-A route names a listener in one version of the code. A parked message is held by nobody. It stays in bus:in-flight, so
+A route names a listener in one version of the code. A deferred message is held by nobody. It stays in bus:in-flight, so
 that it goes to any consumer when no listener of its route is left.
 
-ZSET bus:parked:<group>|<route>: `<stream> <entry>`, ranked by lane, then by age
+ZSET bus:deferred:<group>|<route>: `<stream> <entry>`, ranked by lane, then by age
 HASH bus:delivery-notes:<group>: `<stream> <entry>` -> "<crashes> <state> <route> <tried>", only for messages that were
-  parked, or whose consumer vanished. state: - none, s suspect, r running alone, c crashed while it ran alone. route:
-  where it is parked, if it is. tried: "route,route,...", the listeners that could not read it.
+  deferred, or whose consumer vanished. state: - none, s suspect, r running alone, c crashed while it ran alone. route:
+  where it is deferred, if it is. tried: "route,route,...", the listeners that could not read it.
 Both expire a week after their last change.
 ]]
 local NOTES_MS, SUSPECT_CRASHES = 604800000, 2
@@ -26,8 +26,8 @@ local function write_note(group, member, note)
   redis.call('PEXPIRE', key, NOTES_MS)
 end
 
-local function parked_key(group, route)
-  return KEYS[1] .. 'bus:parked:' .. group .. '|' .. route
+local function deferred_key(group, route)
+  return KEYS[1] .. 'bus:deferred:' .. group .. '|' .. route
 end
 
 -- Wakes a consumer that waits for `<group>|<route>`, or the one that waits for `|<consumer>`.
@@ -37,12 +37,12 @@ local function add_expiring_marker(name)
 end
 
 -- target: "<route> <tried>"
-local function park(group, member, target)
+local function defer(group, member, target)
   local note, lane, ms, number = read_note(group, member), string.match(member, '^(.)[^ ]* (%d+)%-(%d+)$')
   note.route, note.tried = string.match(target, '^(%w*)[^ ]* ?([%w,]*)')
   local rank = (LANE_RANK[lane] or LANE_RANK.n) + tonumber(ms) * 1000 + math.min(tonumber(number), 999)
-  redis.call('ZADD', parked_key(group, note.route), string.format('%.0f', rank), member)
-  redis.call('PEXPIRE', parked_key(group, note.route), NOTES_MS)
+  redis.call('ZADD', deferred_key(group, note.route), string.format('%.0f', rank), member)
+  redis.call('PEXPIRE', deferred_key(group, note.route), NOTES_MS)
   write_note(group, member, note)
   add_expiring_marker(group .. '|' .. note.route)
 end

@@ -1,11 +1,11 @@
 --[[
-lib/outbox: sends messages to other shards, which a script cannot reach.
+lib/outbox: a transactional outbox, by which a script causes changes on other shards.
 
-A message is stored together with the change that causes it. Workers and supervisors pass it on with shard/read_outbox
-and shard/apply_messages, so it takes effect once and in order, whichever of them dies.
+An entry is stored together with the change that causes it. Workers and supervisors pass it on with shard/read_outbox
+and shard/apply_outbox, so it takes effect once and in order, whichever of them dies.
 
-  ZSET outbox:<shard>  messages as JSON, [number, kind, argument, ...], all text; scored by their number
-  SET outboxes         shards that have messages here
+  ZSET outbox:<shard>  entries as JSON, [number, kind, argument, ...], all text; scored by their number
+  SET outboxes         shards that have entries here
   ZSET outbox-markers  the same shards until a worker takes them; workers block on it
   HASH outbox-numbers  sent: the last number that was given out; <shard>: the last one that was applied from there
 

@@ -1,14 +1,14 @@
 --[[
-lib/remote_waits: lets a task wait for a task of another shard, by messages of lib/outbox.
+lib/remote_waits: lets a task wait for a task of another shard, by entries of lib/outbox.
 
 HASH remote-waits:<child> has the edge (lib/edge_rules) from each such parent. The parent's shard gets an edge
-"<child>a<w or i>@<parent>", which sends the message `ended` when it fires; that fires the real edge, once. The due
+"<child>a<w or i>@<parent>", which sends the entry `ended` when it fires; that fires the real edge, once. The due
 member o<child> asks again now and then, in case a failover has lost something.
 
-Cycles are found by edge chasing: the message `probe` follows those that wait for a task from shard to shard.
+Cycles are found by edge chasing: the entry `probe` follows those that wait for a task from shard to shard.
 STRING probed:<search><id> says that a search has been at a task.
 
-lib/suspend includes this, and makes it on first use. shard/apply_messages handles the messages.
+lib/suspend includes this, and makes it on first use. shard/apply_outbox handles the entries.
 ]]
 local function watch(child, parent, edge, again)
   send_to_shard(parent, 'watch', parent, child, string.sub(edge, 24, 24) == 'w' and 'w' or 'i', again or '')

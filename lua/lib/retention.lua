@@ -16,7 +16,7 @@ released what it needed: others may still read its outcome, but it cannot be req
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
 records in its hands any more: WORK_MAX tasks in a call, and the due member s<id> continues.
 
-A task of another shard is listed in the same keys, on both shards; messages of lib/outbox keep them in step.
+A task of another shard is listed in the same keys, on both shards; entries of lib/outbox keep them in step.
 ]]
 --- @include lib/outbox
 local retention_module = nil

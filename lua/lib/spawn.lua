@@ -9,8 +9,8 @@ HASH spawned:<parent> has the field k:<key>, "<digest> <id>", for each child. It
 its record goes, whatever becomes of the children: see lib/retention.
 
 A child whose unique key belongs to another shard takes the same call twice. On the parent's shard it checks the claim,
-notes the child, sends the message `spawning` and returns {"elsewhere"}. On the child's shard it makes the child. There
-the field parent of spawned:<parent> stands for the parent: "running", or "cancelled" once that message has come.
+notes the child, sends the entry `spawning` and returns {"elsewhere"}. On the child's shard it makes the child. There
+the field parent of spawned:<parent> stands for the parent: "running", or "cancelled" once that entry has come.
 ]]
 -- Returns the parent of a claim that is held.
 local function find_parent(member)

@@ -66,17 +66,17 @@ def extend_blocked_consumer(bus: BusShard) -> tuple[Call[Any], Check]:
 
 
 @case
-def park_and_receive_message(bus: BusShard) -> tuple[Call[Any], Check]:
+def defer_and_receive_message(bus: BusShard) -> tuple[Call[Any], Check]:
     """It is still the first delivery, and the repeated reply says who could not read it."""
     bus.new_group("g", "t.*")
     bus.publish("t.x", 1)
     taken = bus.run(ack_and_receive(0, "w/0", ["g"], limit=1, nonce="1")).entries
-    parked = settle_all("p", taken, delay_ms=60_000, reason="new old")
+    deferred = settle_all("p", taken, delay_ms=60_000, reason="new old")
 
     def check(reply: ReceiveResult) -> None:
         assert [(one.attempt, one.tried) for one in reply.entries] == [(1, ("old",))]
 
     limits = {"g": {"new": 1}}
     return ack_and_receive(
-        0, "w/0", ["g"], limit=1, nonce="2", settlements=parked, listener_limits=limits
+        0, "w/0", ["g"], limit=1, nonce="2", settlements=deferred, listener_limits=limits
     ), check

@@ -6,7 +6,7 @@ from typing import Any
 
 from coordq.bus import session as talk
 from coordq.bus.message import encode_message
-from coordq.bus.question_cycle import Hold, QuestionWait, find_question_cycle
+from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.bus.session import SessionRules
 from coordq.bus.session_view import Turn
 from coordq.engine import bus_keys
@@ -136,4 +136,4 @@ def record_question_wait(bus: BusShard) -> tuple[Call[Any], Check]:
         assert result[1] == []
         assert bus.execute("ZCARD", bus_keys.question_waits(bus.root, "@ada")) == 1
 
-    return find_question_cycle(wait, [Hold("@ada")], 1), check
+    return find_question_cycle(wait, [HeldResource("@ada")], 1), check

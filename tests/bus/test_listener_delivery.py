@@ -1,4 +1,4 @@
-"""Tests what Redis decides for workers: versions of a group, parked messages, suspects."""
+"""Tests what Redis decides for workers: versions of a group, deferred messages, suspects."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_damaged_versions_and_notes_harm_nothing_else(bus: BusShard, junk: bytes
     assert len(take(bus, restarted=True, a=1)) == 1
 
 
-def test_parked_messages_keep_their_order_and_deliveries(bus: BusShard) -> None:
+def test_deferred_messages_keep_their_order_and_deliveries(bus: BusShard) -> None:
     """Only their listener gets them, after critical ones and before newer ones."""
     bus.new_group("g", "t", max_deliveries=1, visibility=600)
     bus.publish("t", *range(12))
@@ -107,10 +107,10 @@ def test_parked_messages_keep_their_order_and_deliveries(bus: BusShard) -> None:
     bus.ack(*taken)
 
     assert [one.message().body for one in taken] == list(range(-1, 13))
-    assert not [*bus.keys_of_shard("bus:parked:*"), *bus.keys_of_shard("bus:delivery-notes:*")]
+    assert not [*bus.keys_of_shard("bus:deferred:*"), *bus.keys_of_shard("bus:delivery-notes:*")]
 
 
-def test_a_parked_message_outlives_its_listener(bus: BusShard) -> None:
+def test_a_deferred_message_outlives_its_listener(bus: BusShard) -> None:
     """The version that it was left to may never come back."""
     bus.new_group("g", "t")
     bus.publish("t", 1)

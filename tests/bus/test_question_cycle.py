@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coordq.bus.question_cycle import Hold, QuestionWait, find_question_cycle
+from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard, nonce
 
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.live
 AGENT = st.sampled_from("abcd")
 
 
-def ask(bus: BusShard, number: int, hold: Hold, to: str, *, since_ms: int = 1) -> list[str]:
-    """Records a wait that stays confirmed however slow the test is; returns its circle."""
+def ask(bus: BusShard, number: int, hold: HeldResource, to: str, *, since_ms: int = 1) -> list[str]:
+    """Records a wait that stays confirmed however slow the test is; returns its cycle."""
     wait = QuestionWait(f"{number:03}", hold.name[0], str(number), "ask", [to])
     cycle: list[str] = bus.run(find_question_cycle(wait, [hold], since_ms))[1]
     key = bus_keys.question_waits(bus.root, hold.name)
@@ -42,7 +42,7 @@ def all_end(waits: list[tuple[str, str]], limit: int) -> bool:
 def test_exactly_the_questions_that_complete_a_deadlock_are_refused(
     bus: BusShard, questions: list[tuple[str, str]], limit: int
 ) -> None:
-    """The circle that is named consists of real waits."""
+    """The cycle that is named consists of real waits."""
     own = nonce()
     waits: list[tuple[str, str]] = []
     for number, (asker, to) in enumerate(questions):
@@ -50,7 +50,7 @@ def test_exactly_the_questions_that_complete_a_deadlock_are_refused(
             continue
         waits.append((asker, to))
 
-        cycle = ask(bus, number, Hold(asker + own, limit), to + own)
+        cycle = ask(bus, number, HeldResource(asker + own, limit), to + own)
 
         assert bool(cycle) != all_end(waits, limit)
         if cycle:
@@ -61,15 +61,15 @@ def test_exactly_the_questions_that_complete_a_deadlock_are_refused(
 
 def test_a_wait_that_is_no_longer_confirmed_does_not_count(bus: BusShard) -> None:
     """Its process was killed, or it has its answer."""
-    ask(bus, 1, Hold("a"), "b")
+    ask(bus, 1, HeldResource("a"), "b")
 
-    assert ask(bus, 2, Hold("b"), "a", since_ms=2**51) == []
+    assert ask(bus, 2, HeldResource("b"), "a", since_ms=2**51) == []
 
 
 def test_listeners_of_other_kinds_and_unreadable_waits_do_not_count(bus: BusShard) -> None:
     """Another listener of that agent is free to answer."""
-    ask(bus, 1, Hold("a", only_kind="plan"), "b")
-    ask(bus, 2, Hold("a", other_kinds=["ask"]), "b")
+    ask(bus, 1, HeldResource("a", only_kind="plan"), "b")
+    ask(bus, 2, HeldResource("a", other_kinds=["ask"]), "b")
     bus.execute("ZADD", bus_keys.question_waits(bus.root, "a"), str(2**50), "{}")
 
-    assert ask(bus, 3, Hold("b"), "a") == []
+    assert ask(bus, 3, HeldResource("b"), "a") == []

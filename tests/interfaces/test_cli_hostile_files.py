@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 import coordq
-from coordq import data_file
+from coordq import file_reader
 from tests.interfaces.conftest import Shell
 
 FILES = {
@@ -25,7 +25,7 @@ FILES = {
     "brackets.json": ("[" * 500_000, "levels deep"),
     "closed.json": ("[" * 200 + "]" * 200, "levels deep"),
     "key.json": (json.dumps({"a" * 2000: 1}), "a key has more"),
-    "many.json": ("[" + "0," * data_file.VALUES_MAX + "0]", "values"),
+    "many.json": ("[" + "0," * file_reader.VALUES_MAX + "0]", "values"),
     "key.toml": ("a." * 100_000 + "a = 1", "levels deep"),
     "table.toml": ("[" + '\'=\' . "#\\"".' * 30_000 + "a]", "levels deep"),
     "after_string.toml": ('a = {b = """\n#"""", ' + "a." * 400_000 + "a = 1}", "levels deep"),
@@ -104,7 +104,7 @@ def test_dots_in_texts_are_no_keys() -> None:
     quotes = ("'", '"', "'" * 3, '"' * 3)
     text = "".join(f"a.{n} = {q}{'.' * 200}{q} # {'.' * 200}\n" for n, q in enumerate(quotes))
 
-    assert data_file.parse(text, ".toml") == tomllib.loads(text)
+    assert file_reader.parse(text, ".toml") == tomllib.loads(text)
 
 
 @pytest.mark.parametrize("parser", ["libyaml", "python"])
@@ -114,7 +114,7 @@ def test_plain_yaml_is_read_as_by_pyyaml(monkeypatch: pytest.MonkeyPatch, parser
         monkeypatch.delattr(yaml, "CSafeLoader", raising=False)
     text = "---\na: [1, -2.5e+3, .inf, 0x1f, '1', !!str 2, 1.2.3, ~, true, '', {}]\nb:\nc: |-\n 1"
 
-    assert data_file.as_value(data_file.parse(text, ".yaml")) == yaml.safe_load(text)
+    assert file_reader.as_value(file_reader.parse(text, ".yaml")) == yaml.safe_load(text)
 
 
 def test_there_is_no_other_reader() -> None:
@@ -122,4 +122,4 @@ def test_there_is_no_other_reader() -> None:
     parser = re.compile(r"(import|from) (yaml|tomllib)\b|json\.load\(")
     sources = Path(coordq.__file__).parent.rglob("*.py")
 
-    assert [one.name for one in sources if parser.search(one.read_text())] == ["data_file.py"]
+    assert [one.name for one in sources if parser.search(one.read_text())] == ["file_reader.py"]

@@ -39,7 +39,7 @@ def test_add_passes_all_options(shell: Shell, client: Client) -> None:
         end=datetime.fromisoformat("2031-07-01T09:00+00:00"),
         jitter=5,
         options={
-            "headers": {"coordq-written": '{"age":{}}'},
+            "headers": {"coordq-other-readings": '{"age":{}}'},
             "queue": "slow",
             "priority": "low",
             "backoff": "s:1000,300000:n",

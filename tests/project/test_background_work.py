@@ -30,7 +30,7 @@ def test_only_background_tasks_starts_tasks_and_threads() -> None:
 def test_only_read_json_parses_stored_json() -> None:
     """`json.loads` raises RecursionError, which no `except ValueError` catches."""
     read_nothing_stored = {
-        "data_file.py",
+        "file_reader.py",
         "interfaces/cli/task_arguments.py",
         "runtime/executor/isolated_main.py",
         "runtime/executor/isolated_process.py",

@@ -66,8 +66,8 @@ class AsyncProgressPoller(AsyncAPIBase, Generic[T]):
         while True:
             snapshot = await self._read(polls, subject)
             late = timeout is not None and monotonic() - began >= timeout
-            if (compared := self._kind.compared(snapshot)) != last:
-                last = compared
+            if (key := self._kind.change_key(snapshot)) != last:
+                last = key
                 yield snapshot
             if self._kind.ended(snapshot):
                 return

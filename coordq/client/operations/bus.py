@@ -132,11 +132,11 @@ def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
         raise InvalidMessage(f"{message_id!r:.60} is no id: give the id that `publish` returned.")
     for offset in range(shards):  # an id that the publisher chose may name another shard
         shard = (shard_of(message_id) + offset) % shards
-        lines = yield from _logged(shard, message_id)
+        lines = yield from _read_delivery_log(shard, message_id)
         while lines:
             states = yield from _group_deliveries(shard, lines)
             # A group that has given it up meanwhile looks as if it had acknowledged it.
-            before, lines = lines, (yield from _logged(shard, message_id))
+            before, lines = lines, (yield from _read_delivery_log(shard, message_id))
             if lines == before:
                 return DeliveryReport(message_id, lines[-1].place[1:], states)
     raise MessageNotFound(
@@ -146,7 +146,7 @@ def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
     )
 
 
-def _logged(shard: int, message_id: str) -> Operation[list[DeliveryLogLine]]:
+def _read_delivery_log(shard: int, message_id: str) -> Operation[list[DeliveryLogLine]]:
     """Reads all lines about a message, the newest first; none if its publication is forgotten."""
     cursor, lines = "+", list[DeliveryLogLine]()
     while cursor:

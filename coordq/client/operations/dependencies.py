@@ -18,7 +18,7 @@ from coordq.work.flow.plan import Edge
 from coordq.work.flow.store import add_dependent_task
 from coordq.work.options import to_seconds
 from coordq.work.queries import get_task
-from coordq.work.shards.outbox import deliver
+from coordq.work.shards.outbox import flush_outbox
 from coordq.work.shards.placement import check_shards_exist
 
 OPTION: Final = "depends_on"
@@ -76,8 +76,8 @@ def register_remote(calls: Sequence[Call[Any]], parents: Sequence[str]) -> Opera
     for shard in {call.shard for call in calls}:
         for other in set(map(shard_of, parents)) - {shard}:
             with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
-                yield from deliver(shard, other)
-                yield from deliver(other, shard)
+                yield from flush_outbox(shard, other)
+                yield from flush_outbox(other, shard)
 
 
 def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:

@@ -28,7 +28,7 @@ class FollowKind(Generic[T]):
 
     read: Callable[[str, Sequence[str]], Operation[dict[str, T | CoordqError]]]
     """Takes a namespace and ids. Returns for each id a snapshot, or the error of reading it."""
-    compared: Callable[[T], object]
+    change_key: Callable[[T], object]
     """Returns the part of a snapshot whose change is reported: no times and no estimates."""
     ended: Callable[[T], bool]
 

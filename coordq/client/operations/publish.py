@@ -216,7 +216,7 @@ def _publish_batch(
     yield from send(policy.mode)
     if not places or policy.mode != "wait":
         return replies
-    mode = LOOP if _leads_back({messages[at].channel for at in places}) else policy.mode
+    mode = LOOP if _is_feedback_loop({messages[at].channel for at in places}) else policy.mode
     if mode == LOOP:
         yield from send(mode)
     if places:
@@ -227,7 +227,7 @@ def _publish_batch(
     return replies
 
 
-def _leads_back(channels: set[str]) -> bool:
+def _is_feedback_loop(channels: set[str]) -> bool:
     """Whether the caller handles a message that came through one of these channels.
 
     Then the room that it would wait for may be taken by messages that wait for the caller.

@@ -15,7 +15,7 @@ from coordq.bus import session as session_calls
 from coordq.bus.channel import mailbox
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message, encode_message
-from coordq.bus.question_cycle import turn_of
+from coordq.bus.question_cycle import turn_resource
 from coordq.bus.reply import Reply, read_reply, reply_address
 from coordq.bus.session import SentTurn, SessionRules
 from coordq.bus.session_view import SessionView, Turn
@@ -23,6 +23,7 @@ from coordq.client.operations import bus, publish
 from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
 from coordq.client.request_reply import CycleDetector, ReplyCollector
 from coordq.clock import monotonic
+from coordq.content_hash import digest
 from coordq.engine import bus_keys, keys
 from coordq.engine.call import Call
 from coordq.errors import (
@@ -37,7 +38,6 @@ from coordq.hops import next_hop
 from coordq.ids import is_id, new_id, shard_of
 from coordq.names import check_name
 from coordq.number_validation import whole
-from coordq.repeats import digest
 from coordq.work.options import to_seconds
 
 T = TypeVar("T")
@@ -130,12 +130,12 @@ def open_session(
     text = bodies.dump(about)
     if speaker.name:
         yield from bus.add_group(shards, ConsumerGroup(mailbox(speaker.name)), only_new=True)
-    yield from _take_place(
+    yield from _open_or_join(
         session_calls.open_session(speaker.session_id, speaker.name, text, how, listed)
     )
 
 
-def _take_place(call: Call[T]) -> Operation[T]:
+def _open_or_join(call: Call[T]) -> Operation[T]:
     """Opens or joins a session. If an agent has too many, closes those whose time is over."""
     more = True
     while True:
@@ -169,7 +169,7 @@ def join(shards: int, speaker: SessionSpeaker, role: str, *, history: bool) -> O
     call = session_calls.update_participants(
         speaker.session_id, "j", speaker.name, role=role, history=history
     )
-    return (yield from _take_place(call))
+    return (yield from _open_or_join(call))
 
 
 def leave(speaker: SessionSpeaker) -> Operation[int]:
@@ -273,7 +273,7 @@ def ask(
             if entries:
                 after = entries[0][1][-1][0].decode()
             else:
-                yield from detector.check((turn_of(speaker.session_id, to), mailbox(to)))
+                yield from detector.check((turn_resource(speaker.session_id, to), mailbox(to)))
 
 
 def _take_parts(collector: ReplyCollector, entries: Any, on_part: OnPart | None) -> Reply | None:

@@ -16,7 +16,7 @@ from coordq.ids import shard_of
 from coordq.number_validation import whole
 from coordq.work import enqueue as enqueue_calls
 from coordq.work import queries
-from coordq.work.cancel import Cancellation, cancel_with_rest
+from coordq.work.cancel import Cancellation, cancel_first_page
 from coordq.work.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.options import BatchKey
 from coordq.work.promote import PromoteResult, promote_due
@@ -219,7 +219,7 @@ def read_logs(namespace: str, task_id: str) -> Operation[list[str]]:
 
 def cancel(task_id: str, reason: str) -> Operation[Cancellation]:
     """Cancels a task and its descendants. Workers and the leader do what this leaves undone."""
-    first: tuple[Cancellation, bool] = yield cancel_with_rest(task_id, reason=reason)
+    first: tuple[Cancellation, bool] = yield cancel_first_page(task_id, reason=reason)
     cancellation, more = first
     for _ in range(CANCEL_PAGES_MAX if more else 0):
         page: PromoteResult = yield promote_due(shard_of(task_id))

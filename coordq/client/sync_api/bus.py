@@ -13,11 +13,11 @@ from weakref import WeakKeyDictionary
 from coordq.blocking_waits import waiting
 from coordq.bus.channel import BROADCAST, mailbox
 from coordq.bus.channel_capacity import ChannelCapacity
-from coordq.bus.consumer_group import ConsumerGroup, named_settings
+from coordq.bus.consumer_group import ConsumerGroup, explicit_settings
 from coordq.bus.delivery_report import DeliveryReport
 from coordq.bus.message import OutgoingMessage
 from coordq.bus.queries import ChannelView, GroupView
-from coordq.bus.question_cycle import order_of
+from coordq.bus.question_cycle import order_resource
 from coordq.bus.reply import Reply
 from coordq.causal_clock import CausalContext
 from coordq.client import arguments, causal_order, request_reply, topology_check
@@ -277,7 +277,9 @@ class BusAPI(APIBase):
             request_reply.check_received(to, published)
             collector = request_reply.ReplyCollector(published.id, to, limit_s, parts=parts)
             # Of several groups, another one may answer.
-            needs = (published.id, channel, order_of(channel)) if published.receivers == 1 else ()
+            needs = (
+                (published.id, channel, order_resource(channel)) if published.receivers == 1 else ()
+            )
             while not collector.ended:
                 deadline = monotonic() + limit_s
                 with waiting():
@@ -346,7 +348,7 @@ class BusAPI(APIBase):
             order, causal_timeout, causal_buffer_size, causal, ordered=ordered
         )
         name = new_consumer_name() if consumer is None else arguments.claimant(consumer)
-        member = GroupMember(made, name, self._shards, named_settings(settings))
+        member = GroupMember(made, name, self._shards, explicit_settings(settings))
         subscription = Subscription(
             self._engine,
             PrefetchBuffer(member, prefetch)

@@ -67,8 +67,8 @@ class ProgressPoller(APIBase, Generic[T]):
         while True:
             snapshot = self._read(polls, subject)
             late = timeout is not None and monotonic() - began >= timeout
-            if (compared := self._kind.compared(snapshot)) != last:
-                last = compared
+            if (key := self._kind.change_key(snapshot)) != last:
+                last = key
                 yield snapshot
             if self._kind.ended(snapshot):
                 return

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.similarity.vector_matrix import DIGITS, VectorMatrix, unit
+from coordq.similarity.vector_matrix import DIGITS, VectorMatrix, normalize
 
 if TYPE_CHECKING:
     from coordq.similarity.embedder import Matrix
@@ -22,7 +22,7 @@ def centroid(phrases: Matrix, name: Matrix) -> Matrix:
 
     So "billing" adds to what the route means, and "worker-3" hardly does.
     """
-    mean, name = unit(unit(phrases).sum(axis=0)), unit(name)
+    mean, name = normalize(normalize(phrases).sum(axis=0)), normalize(name)
     return mean + max(0.0, float(mean @ name)) * name
 
 

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordq.config_file import unknown_key
-from coordq.data_file import as_text, parse, read_text
 from coordq.errors import CoordqError, InvalidRoutes
+from coordq.file_reader import as_text, parse, read_text
 from coordq.fleet.semantic.routes import Route, check_threshold, checked
 from coordq.names import check_name
 from coordq.similarity.embedder import NAMES

@@ -17,9 +17,9 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from coordq.clock import monotonic
-from coordq.data_file import read_lines
 from coordq.durations import format_duration
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
+from coordq.file_reader import read_lines
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.option_mapping import from_file
 from coordq.interfaces.views.table import print_text

@@ -8,11 +8,11 @@ from typing import Any
 
 import click
 
-from coordq import data_file, json_fields
+from coordq import file_reader, json_fields
 from coordq.errors import InvalidMessage
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.task_arguments import read_arguments
-from coordq.work import written_values
+from coordq.work import ambiguous_values
 
 body_options = option_group(
     click.argument("pairs", nargs=-1, metavar="[KEY=VALUE]..."),
@@ -35,7 +35,9 @@ def read_body(
         return text, {}
     if body is None:
         fields, options = read_arguments(pairs, None, {}, option="--body")
-        return fields, {"written": options["headers"][written_values.HEADER]} if options else {}
+        return fields, {
+            "other_readings": options["headers"][ambiguous_values.HEADER]
+        } if options else {}
     source = "--body"
     if body.startswith("@"):
         source, body = body[1:], read_text(body[1:])
@@ -45,7 +47,7 @@ def read_body(
 def read_text(file: str) -> str:
     """The text of a file; - is stdin. Raises InvalidMessage."""
     try:
-        return data_file.read_text(sys.stdin.buffer if file == "-" else Path(file))
+        return file_reader.read_text(sys.stdin.buffer if file == "-" else Path(file))
     except ValueError as error:
         raise InvalidMessage(f"{file}: {error}.") from error
 
@@ -54,7 +56,7 @@ def read_lines(file: str) -> list[str]:
     """The lines of a file; - is stdin. Raises InvalidMessage."""
     try:
         with click.open_file(file, "rb") as opened:
-            return [line.decode("utf-8-sig") for line in data_file.read_lines(opened)]
+            return [line.decode("utf-8-sig") for line in file_reader.read_lines(opened)]
     except (OSError, ValueError) as error:
         raise InvalidMessage(f"{file} cannot be read: {error}.") from error
 

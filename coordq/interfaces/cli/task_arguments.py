@@ -10,9 +10,9 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, NoReturn
 
-from coordq.data_file import read_bytes
 from coordq.errors import InvalidArguments
-from coordq.work.written_values import WrittenValue, unwrap
+from coordq.file_reader import read_bytes
+from coordq.work.ambiguous_values import AmbiguousValue, split_readings
 
 _JSON_STARTS = '{["-0123456789tfn'
 
@@ -37,7 +37,7 @@ def read_arguments(
             raise InvalidArguments(f"The argument {key!r} is given twice.", argument=key)
         seen.add(key)
         args[key] = value
-    return unwrap(args, options)
+    return split_readings(args, options)
 
 
 def _parse_args(text: str) -> dict[str, Any]:
@@ -72,10 +72,10 @@ def _parse_pair(pair: str, option: str) -> tuple[str, Any]:
 def parse_value(text: str) -> Any:
     """`text` parsed if it is JSON. A number that would be written back otherwise stays text."""
     found = _read_value(text)
-    return found.value if isinstance(found, WrittenValue) else found
+    return found.value if isinstance(found, AmbiguousValue) else found
 
 
-def _read_value(text: str) -> str | WrittenValue:
+def _read_value(text: str) -> str | AmbiguousValue:
     if not text or text[0] not in _JSON_STARTS:
         return text
     try:
@@ -84,15 +84,15 @@ def _read_value(text: str) -> str | WrittenValue:
         return text
     if isinstance(value, int | float):
         return _read_number(text, value)
-    return value if isinstance(value, str) else WrittenValue(value, {"": text})
+    return value if isinstance(value, str) else AmbiguousValue(value, {"": text})
 
 
-def _read_number(text: str, number: float) -> str | WrittenValue:
+def _read_number(text: str, number: float) -> str | AmbiguousValue:
     if text == json.dumps(number):
-        return WrittenValue(number, {})
+        return AmbiguousValue(number, {})
     if isinstance(number, float) and text == f"{Decimal(str(number)):f}":  # 0.00001, not 1e-05
-        return WrittenValue(number, {"": text})
-    return text if abs(number) == math.inf else WrittenValue(text, {"": number})
+        return AmbiguousValue(number, {"": text})
+    return text if abs(number) == math.inf else AmbiguousValue(text, {"": number})
 
 
 def _refuse_constant(name: str) -> NoReturn:

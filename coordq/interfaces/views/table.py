@@ -124,14 +124,14 @@ def table(columns: Sequence[Column], rows: Iterable[Row]) -> Table:
     made.show_header = True
     for at, width in widths.items():
         made.add_column(
-            _fitted(columns[at].title, width, truncate=True),
+            _cut_or_wrap(columns[at].title, width, truncate=True),
             justify="right" if columns[at].right else "left",
             no_wrap=True,
             header_style="bold dim",
         )
     for row in listed:
         made.add_row(
-            *(_fitted(row[at], widths[at], truncate=columns[at].truncate) for at in widths)
+            *(_cut_or_wrap(row[at], widths[at], truncate=columns[at].truncate) for at in widths)
         )
     return made
 
@@ -169,7 +169,7 @@ def _width(column: Column, lengths: Sequence[int]) -> int:
     return max([len(column.title), *short])
 
 
-def _fitted(cell: str | Cell, width: int, *, truncate: bool) -> RenderableType:
+def _cut_or_wrap(cell: str | Cell, width: int, *, truncate: bool) -> RenderableType:
     """A cell that is at most `width` wide: cut, or on several lines."""
     from rich.cells import cell_len, chop_cells, set_cell_size
     from rich.console import Group

@@ -33,7 +33,7 @@ from coordq.runtime.executor.builtin_tasks import builtin
 from coordq.runtime.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.runtime.executor.containment import forks
 from coordq.runtime.executor.containment.event_loop import run_until_done
-from coordq.runtime.executor.containment.process_exit import exit_now, limit_exit
+from coordq.runtime.executor.containment.process_exit import exit_now, force_exit_later
 from coordq.runtime.executor.containment.working_directory import working_directory
 from coordq.runtime.executor.context_clients import ContextClients
 from coordq.runtime.executor.executor import Executor
@@ -47,7 +47,7 @@ from coordq.runtime.executor.task_consumer import TaskConsumer, TaskConsumerCont
 from coordq.runtime.executor.task_runner import TaskRunner
 from coordq.runtime.executor.time_accounting import TimeAccounting
 from coordq.runtime.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
-from coordq.runtime.outbox_relay import deliver_all
+from coordq.runtime.outbox_relay import flush_outboxes
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import ipc
 from coordq.runtime.worker.agent_counters import AgentCounterTable
@@ -301,7 +301,7 @@ class ChildMain:
         while True:
             await self._slots.wait_until_empty()
             try:
-                got = [await deliver_all(self._engine)]  # a message may make a task ready
+                got = [await flush_outboxes(self._engine)]  # an entry may make a task ready
             except CoordqError:
                 got = [-1]
             got += [await consumer.probe() for consumer in self._consumers]
@@ -341,7 +341,7 @@ class ChildMain:
         for consumer in self._consumers:
             self._check_confirmation(consumer.shard)
         self._messages.cancel_expired()
-        self._messages.return_delayed()
+        self._messages.return_stale_prefetch()
         if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
             self._retire(reason)
 
@@ -451,7 +451,7 @@ def main(argv: list[str]) -> int:
     signal.signal(signal.SIGINT, lambda *_: None)
     faulthandler.register(signal.SIGUSR1, all_threads=True)
     sock = socket.socket(fileno=socket_fd)
-    forks.keep_private(sock)
+    forks.close_in_forks(sock)
     forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
     start = ipc.receive(sock)
     if start is None:
@@ -467,7 +467,7 @@ def main(argv: list[str]) -> int:
         agents = _load_agents(settings)
     except CoordqError as error:
         ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
-        limit_exit(1)  # the import may have started threads before it failed
+        force_exit_later(1)  # the import may have started threads before it failed
         return 1
     claim_table = SharedClaimTable.attach(table_fd)
     blocking_waits.served_namespaces.add(
@@ -504,7 +504,7 @@ def _run_to_exit(work: Coroutine[Any, Any, int]) -> int:
         try:
             code = run_until_done(runner.get_loop(), work)
         finally:
-            limit_exit(code)
+            force_exit_later(code)
         return code
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import cached_property
 from typing import Any, Final, NoReturn, TypeVar
 
-from coordq.blocking_waits import while_blocked
+from coordq.blocking_waits import blocking_call_hook
 from coordq.client.operations import tasks
 from coordq.client.operations.operation import chunks
 from coordq.client.operations.run_operation import run_operation_async
@@ -35,7 +35,7 @@ from coordq.work.flow.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import to_seconds
-from coordq.work.shards.outbox import deliver
+from coordq.work.shards.outbox import flush_outbox
 from coordq.work.shards.placement import check_shards_exist
 from coordq.work.spawn import announce_spawn, as_spawn, keep_tasks
 
@@ -105,7 +105,7 @@ class ContextBackend:
         if shard_of(task_id) != shard_of(claim.id):
             if first := await self._engine.run(announce_spawn(claim.key, child, task_id)):
                 return first
-            await self._deliver(claim, [task_id])
+            await self._flush_outbox(claim, [task_id])
 
         def make_call(request: TaskRequest, on_full: str | None = None) -> Call[EnqueueResult]:
             plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
@@ -122,12 +122,12 @@ class ContextBackend:
         for page in chunks(ids):
             if not await self._engine.run(keep_tasks(claim.key, page)):
                 await self._lost(claim)
-        await self._deliver(claim, ids)
+        await self._flush_outbox(claim, ids)
 
-    async def _deliver(self, claim: Any, ids: Sequence[str]) -> None:
+    async def _flush_outbox(self, claim: Any, ids: Sequence[str]) -> None:
         """Pass on the outbox to the shards of these tasks now, as the next call depends on it."""
         for shard in set(map(shard_of, ids)) - {shard_of(claim.id)}:
-            await run_operation_async(self._engine, deliver(shard_of(claim.id), shard))
+            await run_operation_async(self._engine, flush_outbox(shard_of(claim.id), shard))
 
     async def add_tasks(
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /
@@ -168,7 +168,7 @@ class ContextBackend:
             future = asyncio.run_coroutine_threadsafe(work, self._loop)
             if concurrent.futures.wait([future], BLOCKED_S).done:
                 return future.result()
-            with while_blocked.get()():
+            with blocking_call_hook.get()():
                 return future.result()
         except concurrent.futures.CancelledError:
             raise asyncio.CancelledError from None

@@ -36,7 +36,7 @@ from coordq.runtime.executor.outcomes import Chance
 from coordq.runtime.executor.thread_pool import ThreadPool
 from coordq.runtime.logs import FAILURE_LOGGER, claim_fields
 from coordq.terminal import printable
-from coordq.work import written_values
+from coordq.work import ambiguous_values
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.batch import SIZE_MAX
 from coordq.work.handlers.context import (
@@ -475,10 +475,10 @@ def _bind(handler: Handler, claim: Claim) -> dict[str, Any]:
     try:
         return handler.bind_json(claim.args)
     except InvalidArguments:
-        header = claim.spec.headers.get(written_values.HEADER)
+        header = claim.spec.headers.get(ambiguous_values.HEADER)
         if header is None:
             raise
     args = claim.args
     with suppress(Exception):  # of a validator, or a damaged header: the arguments stay refused
-        args = written_values.with_other_readings(args, header, handler.errors_in(args))
+        args = ambiguous_values.with_other_readings(args, header, handler.errors_in(args))
     return handler.bind_json(args)

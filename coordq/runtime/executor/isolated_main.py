@@ -167,7 +167,7 @@ def _change_directory(folder: str) -> None:
 def main() -> None:
     """Run the one task that the worker sends over the inherited socket."""
     sock = socket.socket(fileno=int(sys.argv[1]))
-    forks.keep_private(sock)
+    forks.close_in_forks(sock)
     forks.install()
     exit_deadline.set_alarm_on_parent_exit()
     job = _read_job(sock)

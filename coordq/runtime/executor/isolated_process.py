@@ -89,7 +89,7 @@ async def run_isolated(
     without an outcome, InvalidAgent if it could not load the task.
     """
     ours, theirs = socket.socketpair()
-    forks.keep_private(ours)
+    forks.close_in_forks(ours)
     try:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-c", _START, str(theirs.fileno()), _ROOT),

@@ -18,7 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from coordq.background_tasks import BackgroundTasks
-from coordq.blocking_waits import while_blocked
+from coordq.blocking_waits import blocking_call_hook
 from coordq.runtime.executor.containment.working_directory import working_directory
 
 _log: Final = logging.getLogger("coordq.worker")
@@ -61,7 +61,7 @@ class ThreadPool:
         on; its end is logged, and its result dropped.
         """
         context = contextvars.copy_context()
-        context.run(while_blocked.set, self._make_room)
+        context.run(blocking_call_hook.set, self._make_room)
         title = getattr(fn, "__qualname__", "a call")
         job = _ThreadCall(partial(context.run, fn, *args, **kwargs), title)
         with self._lock:

@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 AHEAD_S: Final = 0.1
 """Messages are taken ahead for so many seconds, at the recent pace."""
 AHEAD_MAX: Final = 400
-DELAYED_S: Final = 0.5
+STALE_PREFETCH_S: Final = 0.5
 """Messages that were taken ahead and have not started after so long are given back."""
 CHUNKS: Final = 4
 """Free slots are filled in so many calls, as for tasks, so that other children get a share."""
-PAUSED_MAX: Final = 128
+BLOCKED_MAX: Final = 128
 """A listener gets no more messages while so many of its runs wait for room or for an answer."""
 TURN_S: Final = 0.004
 """After so long a task gives way to the event loop."""
@@ -44,7 +44,7 @@ TURN_S: Final = 0.004
 Handle = Callable[["ShardConsumer", "MessageClaim"], Coroutine[Any, Any, bool]]
 
 
-def _ahead(slots: int, mean_s: float) -> int:
+def _prefetch_size(slots: int, mean_s: float) -> int:
     """How many messages to take ahead; none while they are slow, or their pace is unknown."""
     return min(AHEAD_MAX, int(slots * AHEAD_S / mean_s)) if 0 < mean_s < AHEAD_S else 0
 
@@ -52,14 +52,14 @@ def _ahead(slots: int, mean_s: float) -> int:
 class _ListenerQueue:
     """The waiting messages of one listener, and how many are being handled."""
 
-    __slots__ = ("alone", "is_ready", "mean_s", "most", "paused", "running", "slots", "waiting")
+    __slots__ = ("alone", "blocked", "is_ready", "mean_s", "most", "running", "slots", "waiting")
 
     def __init__(self, listener: Listener, slots: int) -> None:
-        self.most = listener.concurrency or slots + PAUSED_MAX
+        self.most = listener.concurrency or slots + BLOCKED_MAX
         self.slots = min(slots, self.most)
         self.waiting: deque[tuple[ShardConsumer, MessageClaim]] = deque()
         self.running = 0
-        self.paused = 0
+        self.blocked = 0
         """How many of the running ones wait for room or for an answer, and so hold no slot."""
         self.alone: MessageClaim | None = None
         """The suspect that is running."""
@@ -76,20 +76,24 @@ class _ListenerQueue:
     def may_start(self) -> bool:
         if not self.waiting or self.running >= self.most or self.alone is not None:
             return False
-        return self.running == self.paused or self.waiting[0][1].entry.received.suspicion != SUSPECT
+        return (
+            self.running == self.blocked or self.waiting[0][1].entry.received.suspicion != SUSPECT
+        )
 
     @property
     def wanted_slots(self) -> int:
         """How many messages wait for nothing but a slot, or a short time for their listener."""
         if not self.may_start:
             return 0
-        return min(len(self.waiting), self.most - self.running + _ahead(self.slots, self.mean_s))
+        return min(
+            len(self.waiting), self.most - self.running + _prefetch_size(self.slots, self.mean_s)
+        )
 
     def room(self) -> int:
-        if self.alone is not None or self.suspect_is_next or self.paused >= PAUSED_MAX:
+        if self.alone is not None or self.suspect_is_next or self.blocked >= BLOCKED_MAX:
             return 0
-        free = min(self.most, self.slots + self.paused) - self.running
-        return max(0, free + _ahead(self.slots, self.mean_s) - len(self.waiting))
+        free = min(self.most, self.slots + self.blocked) - self.running
+        return max(0, free + _prefetch_size(self.slots, self.mean_s) - len(self.waiting))
 
 
 class MessageDispatcher:
@@ -118,7 +122,7 @@ class MessageDispatcher:
         self._ready: deque[_ListenerQueue] = deque()
         """Listeners that may start a message, the next one first."""
         self._waiting = 0
-        self._paused: set[MessageClaim] = set()
+        self._blocked: set[MessageClaim] = set()
         self._suspect_lock = suspect_lock or asyncio.Lock()
         self._suspect: tuple[MessageClaim, Callable[[], None]] | None = None
         """The message that holds the lock, and what to call when it lets go."""
@@ -144,7 +148,7 @@ class MessageDispatcher:
         """How many messages the next call may take: a part of the free slots, and some ahead."""
         queues = self._queues.values()
         free = self._free_slots - sum(queue.wanted_slots for queue in queues)
-        room = min(free, -(-self._slots // CHUNKS)) + _ahead(self._slots, self._mean_s)
+        room = min(free, -(-self._slots // CHUNKS)) + _prefetch_size(self._slots, self._mean_s)
         return room if room > 0 and any(queue.room() for queue in queues) else 0
 
     def room_of(self, listener: Listener) -> int:
@@ -174,16 +178,16 @@ class MessageDispatcher:
         It still counts for the `concurrency` of its listener. It goes on at once, also without a
         free slot. A suspect that has waited does not run alone any more.
         """
-        if claim.key not in self.running or waiting == (claim in self._paused):
+        if claim.key not in self.running or waiting == (claim in self._blocked):
             return
         queue = self._queues[claim.listener.name]
         if not waiting:
-            self._paused.remove(claim)
-            queue.paused -= 1
+            self._blocked.remove(claim)
+            queue.blocked -= 1
             self._free_slots -= 1
             return
-        self._paused.add(claim)
-        queue.paused += 1
+        self._blocked.add(claim)
+        queue.blocked += 1
         self._free_slots += 1
         if queue.alone is claim:
             queue.alone = None
@@ -193,7 +197,7 @@ class MessageDispatcher:
         self._on_room()
 
     @asynccontextmanager
-    async def only_suspect(
+    async def lock_for_suspect(
         self, one: MessageClaim, on_end: Callable[[], None]
     ) -> AsyncIterator[None]:
         """Wait until no other suspect runs in this child. on_end: called when others may again."""
@@ -210,21 +214,21 @@ class MessageDispatcher:
             self._suspect = None
             self._suspect_lock.release()
 
-    def remove_delayed(self) -> Iterator[tuple[ShardConsumer, MessageClaim]]:
+    def remove_stale_prefetch(self) -> Iterator[tuple[ShardConsumer, MessageClaim]]:
         """Remove and yield the waiting messages of listeners that are slower than expected.
 
         A suspect that is next stays. So do events, several of which are settled as one.
         """
         now = clock.monotonic()
         for queue in self._queues.values():
-            if not queue.waiting or now - queue.waiting[0][1].entry.taken_s < DELAYED_S:
+            if not queue.waiting or now - queue.waiting[0][1].entry.taken_s < STALE_PREFETCH_S:
                 continue
             kept = deque([queue.waiting.popleft()] if queue.suspect_is_next else [])
             for consumer, one in queue.waiting:
                 if one.entry.received.place[0] == EVENTS:
                     kept.append((consumer, one))
                 else:
-                    queue.mean_s = self._mean_s = DELAYED_S
+                    queue.mean_s = self._mean_s = STALE_PREFETCH_S
                     self._waiting -= 1
                     yield consumer, one
             queue.waiting = kept
@@ -264,7 +268,7 @@ class MessageDispatcher:
             try:
                 again = await self._handle(consumer, one) and self._is_clean(task)
             finally:
-                if queue.paused:
+                if queue.blocked:
                     self.set_waiting(one, waiting=False)
                 if queue.alone is one:
                     queue.alone = None

@@ -24,7 +24,7 @@ from coordq.work.handlers.listener import Listener, find_listener
 PROCESS_GROUP: Final = ":"
 """Separates the group of a fan-out listener from the process, each of which has its own group."""
 GAP_TOPIC: Final = "bus.gap"
-"""Tells any listener of events that some were missed. It is not stored, so it cannot be parked."""
+"""Tells listeners of events that some were missed. It is not stored, so it cannot be deferred."""
 
 L = TypeVar("L", Listener, RegisteredListener)
 

@@ -10,12 +10,12 @@ from uuid import uuid4
 
 from coordq.bus.body import PACKED
 from coordq.bus.message import Message
-from coordq.bus.question_cycle import Hold, order_of, turn_of
+from coordq.bus.question_cycle import HeldResource, order_resource, turn_resource
 from coordq.bus.receive import EVENTS, ReceivedEntry
 from coordq.bus.session import reply_to
 from coordq.client.operations.sessions import SessionSpeaker
 from coordq.engine.call import Call
-from coordq.work import written_values
+from coordq.work import ambiguous_values
 from coordq.work.spec import TaskSpec
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 _SPECS: Final = 1024
 _VERDICTS_BY_SEVERITY: Final = "adprn"
-"""The verdicts, the worst last: acknowledged, dead letter, parked, released, to be retried."""
+"""The verdicts, the worst last: acknowledged, dead letter, deferred, released, to be retried."""
 
 
 @lru_cache(maxsize=_SPECS)
@@ -106,19 +106,19 @@ class MessageClaim:
         self.answered = how != "part"
         return call
 
-    def holds(self) -> list[Hold]:
+    def holds(self) -> list[HeldResource]:
         """What questions of others have to wait for while this handler runs."""
         listener, message, group = self.listener, self.message, self.entry.received.group
         members = [one for one in listener.agent.listeners.values() if one.group == listener.group]
-        holds = [Hold(message.id)] if self.needs_reply else []
+        holds = [HeldResource(message.id)] if self.needs_reply else []
         if message.turn:
-            holds.append(Hold(turn_of(message.channel[1:], group[1:])))
+            holds.append(HeldResource(turn_resource(message.channel[1:], group[1:])))
         elif any(one.ordered for one in members):
-            holds.append(Hold(order_of(message.channel)))
+            holds.append(HeldResource(order_resource(message.channel)))
         if listener.concurrency:
             channel = group if listener.reads_mailbox else message.channel
             others = tuple(one.kind for one in members if one.kind != listener.kind)
-            holds.append(Hold(channel, listener.concurrency, listener.kind, others))
+            holds.append(HeldResource(channel, listener.concurrency, listener.kind, others))
         return holds
 
     @property
@@ -160,8 +160,8 @@ class MessageClaim:
     def spec(self) -> TaskSpec:
         """The specification of a task with as many attempts as there are deliveries."""
         spec = _spec(self.message.channel, self.listener.name, self.listener.max_deliveries)
-        written = self.message.written
-        return replace(spec, headers={written_values.HEADER: written}) if written else spec
+        readings = self.message.other_readings
+        return replace(spec, headers={ambiguous_values.HEADER: readings}) if readings else spec
 
 
 def message_claim(

@@ -20,7 +20,7 @@ from coordq.bus.message import Message
 from coordq.bus.receive import CRASHED, EVENTS, SUSPECT, TRACEBACK_SEPARATOR, ReceivedEntry
 from coordq.bus.session import SYSTEM, reply_to
 from coordq.client.prefetch_buffer import UNREADABLE, read_messages
-from coordq.client.request_reply import PASSED_ON
+from coordq.client.request_reply import PROPAGATED_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.json_fields import read_json
@@ -37,8 +37,8 @@ from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.listener import Listener
 
 REASON_MAX: Final = 200
-PARKED_MS: Final = 10_000
-"""After so long a parked message goes to any consumer, in case its listener has gone."""
+DEFERRED_MS: Final = 10_000
+"""After so long a deferred message goes to any consumer, in case its listener has gone."""
 RETRY_MS: Final = 1000
 
 _log = logging.getLogger("coordq.worker")
@@ -149,10 +149,10 @@ class MessageConsumer:
                     if owner is consumer:
                         self._executor.cancel(member, "lost")
 
-    def return_delayed(self) -> None:
+    def return_stale_prefetch(self) -> None:
         """Give back what was taken ahead and has not started in time: others may be idle."""
-        for consumer, one in self._dispatcher.remove_delayed():
-            self._park(consumer, one.entry, one.listener)
+        for consumer, one in self._dispatcher.remove_stale_prefetch():
+            self._defer(consumer, one.entry, one.listener)
 
     async def close(self) -> None:
         """Stop to receive, and close the connections."""
@@ -214,25 +214,27 @@ class MessageConsumer:
                 self._refusals.start(self._pass_on(consumer, entry, message))
             else:
                 claim = message_claim(message, listener, entry, nth=nth, shard=consumer.shard)
-                self._queue_or_park(consumer, claim)
+                self._queue_or_defer(consumer, claim)
 
-    def _queue_or_park(self, consumer: ShardConsumer, one: MessageClaim) -> None:
+    def _queue_or_defer(self, consumer: ShardConsumer, one: MessageClaim) -> None:
         received = one.entry.received
         limits, route = consumer.limits[received.group], self.groups.routes[one.listener.name]
         if limits[route] <= 0 and one.message.channel != GAP_TOPIC:
-            self._park(consumer, one.entry, one.listener)
+            self._defer(consumer, one.entry, one.listener)
             return
         if received.place[0] != EVENTS:  # the events of an entry stay together
             limits[route] -= 1
         self._dispatcher.add(consumer, one)
 
-    def _park(self, consumer: ShardConsumer, entry: ReceivedEntryState, listener: Listener) -> None:
+    def _defer(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, listener: Listener
+    ) -> None:
         """Leave a message in Redis until its listener has room, in this process or in another."""
         received, route = entry.received, self.groups.routes[listener.name]
         if received.group in consumer.limits:
             consumer.limits[received.group][route] = 0  # what is on its way must not overtake it
         target = _target(route, received.tried)
-        self._end_message(consumer, entry, "p", delay_ms=PARKED_MS, reason=target)
+        self._end_message(consumer, entry, "p", delay_ms=DEFERRED_MS, reason=target)
 
     def _refusal(self, received: ReceivedEntry, message: Message) -> str:
         """Why no listener may get a message, as `<code>: <text>`; "" if one may."""
@@ -281,7 +283,7 @@ class MessageConsumer:
         if not route:
             return None
         target = _target(route, tried).encode()
-        return TaskOutcome("reroute", message.id, message.attempt, target, PARKED_MS)
+        return TaskOutcome("reroute", message.id, message.attempt, target, DEFERRED_MS)
 
     async def _give_up(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, why: str
@@ -310,7 +312,7 @@ class MessageConsumer:
     async def _run_suspect(self, consumer: ShardConsumer, one: MessageClaim) -> bool:
         """Run a message alone. Redis knows its start and end, so a crash between is its own."""
         mark = partial(self._claim_table.put, CounterField.SUSPECT_MESSAGE)
-        async with self._dispatcher.only_suspect(one, on_end=partial(mark, 0)):
+        async with self._dispatcher.lock_for_suspect(one, on_end=partial(mark, 0)):
             if self._open:
                 consumer.settle("s", one.entry.received)
                 await consumer.flush()
@@ -365,7 +367,7 @@ class MessageConsumer:
             elif outcome.kind == "failed":
                 error = {"code": "failed", "message": _reason(outcome)}
                 cause = read_json(outcome.body)
-                if cause["reason"] in PASSED_ON:
+                if cause["reason"] in PROPAGATED_ERRORS:
                     error = {"code": cause["reason"], "message": cause["message"]}
                 await self._engine.run(one.reply(error, "error"))
         except CoordqError as error:
@@ -434,5 +436,5 @@ def _reason_and_traceback(outcome: TaskOutcome) -> str:
 
 
 def _target(route: str, tried: Iterable[str]) -> str:
-    """Where a message is parked, and who could not read it, as a settlement takes it."""
+    """Where a message is deferred, and who could not read it, as a settlement takes it."""
     return f"{route} {','.join(sorted(tried))}"

@@ -17,8 +17,8 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.fleet.spawner_registry import Facts, inbox_name
 from coordq.runtime.spawner.change_notifier import ChangeNotifier
 from coordq.runtime.spawner.commands import CommandHandler
-from coordq.runtime.spawner.due_work import DueWork
 from coordq.runtime.spawner.launch_spec import FleetSettings, LaunchSpec
+from coordq.runtime.spawner.leader_fallback import LeaderFallback
 from coordq.runtime.spawner.managed_process import LATE_S
 from coordq.runtime.spawner.redis_gateway import RedisGateway
 from coordq.runtime.spawner.worker_group import WorkerGroup
@@ -85,10 +85,10 @@ class Spawner:
         for group in self._groups.values():
             group.resize(group.spec.size)
             self._loops.keep_running(group.store_schedules)
-        due_work = DueWork()
-        due_work.start(LeadershipTerm(engine, name=name, epoch=0))
+        leader_fallback = LeaderFallback()
+        leader_fallback.start(LeadershipTerm(engine, name=name, epoch=0))
         await self._changes.wait_until(self._is_finished)
-        await due_work.stop()
+        await leader_fallback.stop()
         return await self._close()
 
     def _on_failure(self, error: BaseException) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import ClassVar, Final
 
-from coordq.runtime.outbox_relay import deliver_all
+from coordq.runtime.outbox_relay import flush_outboxes
 from coordq.runtime.supervisor.leader_service import ShardService
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.promote import promote_due
@@ -27,5 +27,5 @@ class Promoter(ShardService):
             self.counts["forwarded"] += done.count
         with suppress(TimeoutError):  # an unreachable shard must not hold up this one
             async with asyncio.timeout(IDLE_S):
-                await deliver_all(term.engine, shard)
+                await flush_outboxes(term.engine, shard)
         return IDLE_S if done.due_in_ms is None else min(IDLE_S, done.due_in_ms / 1000)

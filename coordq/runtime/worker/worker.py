@@ -23,7 +23,7 @@ from coordq.engine.call import Call
 from coordq.fleet.spawner_registry import reply_to_command
 from coordq.runtime.executor.time_accounting import trimmed
 from coordq.runtime.health_server import HealthServer
-from coordq.runtime.outbox_relay import OutboxRelay, deliver_all
+from coordq.runtime.outbox_relay import OutboxRelay, flush_outboxes
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import agent_counters, reload, remote_commands
 from coordq.runtime.worker.agent_registrar import AgentRegistrar
@@ -165,7 +165,7 @@ class Worker:
         away = self._heartbeat.silent_s() > self._settings.beat_s + LAST_CALLS_S
         await self._child_pool.wait_until_released(REDIS_TIMEOUT_S if away else LAST_CALLS_S)
         await self._loops.close()
-        await last_call(deliver_all(self._engine), "messages for other shards remain", log=_log)
+        await last_call(flush_outboxes(self._engine), "the outboxes are not flushed", log=_log)
         await self._health.close()
         await self._schedules.flush()
         await self._registrar.unregister()

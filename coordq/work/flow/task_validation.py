@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.errors import InvalidArguments, InvalidFlow
+from coordq.work.ambiguous_values import AmbiguousValue, split_readings
 from coordq.work.flow.builtin_names import RESERVED
 from coordq.work.flow.invalid_flow import refuse
 from coordq.work.flow.result_refs import FROM
@@ -16,7 +17,6 @@ from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import TaskTemplate, to_seconds
 from coordq.work.payload import dump_args
 from coordq.work.templates import TaskTemplateCache
-from coordq.work.written_values import WrittenValue, unwrap
 
 _NOT_IN_FLOWS: Final = {
     "id": "the flow gives its tasks their ids",
@@ -99,8 +99,8 @@ class CheckedTaskBuilder:
             options = {**self._defaults, **own, **options}
         elif self._defaults:
             options = {**self._defaults, **options}
-        if WrittenValue in map(type, values.values()):
-            values, options = unwrap(values, options)
+        if AmbiguousValue in map(type, values.values()):
+            values, options = split_readings(values, options)
         template, delay_ms = self.template(key, name, options)
         return CheckedTask(name, template, delay_ms, self.dump(name, values, key), inputs)
 

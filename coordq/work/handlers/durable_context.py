@@ -176,7 +176,7 @@ class DurableContext:
         """
         check_key(key)
         child_key = self._waits_of_run().key("spawn", key)
-        child_key = self._waits_of_run().in_round(child_key)
+        child_key = self._waits_of_run().key_for_flow_end(child_key)
         after_ids = tuple(_id_of(one) for one in after)
         child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
         return self._run_on_backend("spawn", lambda backend: backend.spawn(self._claim, child))

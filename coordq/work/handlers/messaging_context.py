@@ -143,6 +143,6 @@ class MessagingContext:
     def _message_id(self, topic: str, key: str, content: object) -> str:
         """An id that is the same for a repeat, and differs between handlers of one message."""
         position = f"={key}" if key else self._waits_of_run().next_message(str(topic), content)
-        listener = self._waits_of_run().in_round(getattr(self._claim, "handled_by", ""))
+        listener = self._waits_of_run().key_for_flow_end(getattr(self._claim, "handled_by", ""))
         found: str = self.client.bus.derive_id(topic, self._claim.id, f"{listener}\0{position}")
         return found

@@ -17,9 +17,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from coordq.content_hash import digest
 from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFailed, WaitExpired
 from coordq.json_fields import JSONFields, read_json
-from coordq.repeats import digest
 from coordq.stored_data import check_shape
 from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.control_exceptions import Suspended
@@ -116,7 +116,7 @@ class Waits:
         self._counts[kind] += 1
         return f"{kind}.{self._counts[kind]}"
 
-    def in_round(self, key: str) -> str:
+    def key_for_flow_end(self, key: str) -> str:
         """The key of a spawn or publish, made different for each end that a callback runs for."""
         return f"{key}:{self._saved.round}" if self._saved.round else key
 

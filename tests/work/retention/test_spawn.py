@@ -15,7 +15,7 @@ from coordq.errors import QueueFull, SpawnKeyReused, StaleClaim, TaskCancelled
 from coordq.work.claim import Claim
 from coordq.work.flow import store
 from coordq.work.handlers.durable_context import SpawnRequest
-from coordq.work.spawn import digest_of, keep_tasks
+from coordq.work.spawn import keep_tasks, spawn_digest
 from tests.waiting import wait_until
 from tests.work.flow_client import FlowClient, step
 from tests.work.shard_client import ShardClient
@@ -69,7 +69,9 @@ def test_equal_sets_are_equal_arguments() -> None:
     """Another process iterates over a set in another order. The order of a list counts."""
 
     def digest(value: Any) -> str:
-        return digest_of(SpawnRequest("t", {"v": value}, "k", has_key=True, after=(), options={}))
+        return spawn_digest(
+            SpawnRequest("t", {"v": value}, "k", has_key=True, after=(), options={})
+        )
 
     assert digest({0, 8}) == digest({8} | {0})
     assert digest([0, 8]) != digest([8, 0])

@@ -9,7 +9,7 @@ from coordq.client.operations.audit import run
 from coordq.client.operations.run_operation import run_operation
 from coordq.ids import shard_of
 from coordq.work.claim import Claim
-from coordq.work.shards.outbox import deliver
+from coordq.work.shards.outbox import flush_outbox
 from coordq.work.shards.permits import claim_permitted, grant_permits
 from tests.work.shard_client import ShardClient, claim_request
 
@@ -28,14 +28,14 @@ class ShardedNamespace:
         return self.shards[where if isinstance(where, int) else shard_of(where)]
 
     def deliver(self) -> None:
-        """Pass on all messages, also those that they cause."""
+        """Pass on all entries, also those that they cause."""
         while pairs := [
             (shard.shard, int(target))
             for shard in self.shards
             for target in shard.execute("SMEMBERS", shard.key("outboxes"))
         ]:
             for pair in pairs:
-                run_operation(self.client.engine, deliver(*pair))
+                run_operation(self.client.engine, flush_outbox(*pair))
 
     def claim(self, shard: int, want: int = 100) -> list[Claim]:
         """Claim on one shard, with permits."""
@@ -56,7 +56,7 @@ class ShardedNamespace:
         return self[claim.id].finish_one(claim, *how)
 
     def state(self, task_id: str) -> str:
-        """The state of a task once all messages have arrived."""
+        """The state of a task once all entries have arrived."""
         self.deliver()
         return self[task_id].state(task_id)
 

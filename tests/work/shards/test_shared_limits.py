@@ -10,7 +10,7 @@ import pytest
 from coordq.engine.call import Call
 from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome
-from coordq.work.shards.outbox import apply_messages, read_outbox
+from coordq.work.shards.outbox import apply_outbox, read_outbox
 from coordq.work.shards.permits import claim_permitted, grant_permits, refuse_all
 from tests.lost_reply import drop_next_reply, run_sync
 from tests.proxy import LossyProxy
@@ -117,7 +117,7 @@ def test_lost_replies_charge_a_limit_once(shards: ShardedNamespace, proxy: Lossy
     verdicts = twice(grant_permits(shards[1].claim().permit_requests))
     (claim,) = twice(claim_permitted(1, claim_request(), verdicts)).claims
     shards[1].finish(TaskOutcome("succeeded", claim.id, claim.fence, b"1", units=7))
-    applied, _ = twice(apply_messages(1, 0, twice(read_outbox(1, 0))))
+    applied, _ = twice(apply_outbox(1, 0, twice(read_outbox(1, 0))))
 
     view = shards.client.limits.get("task:job")
     assert (view.spent, view.running, proxy.dropped) == (7, 0, 4)

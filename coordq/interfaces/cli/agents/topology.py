@@ -110,7 +110,7 @@ def _parse(
 
 
 def _read(file: Path) -> Topology:
-    from coordq.data_file import as_text, parse, read_text
+    from coordq.file_reader import as_text, parse, read_text
     from coordq.fleet.topology.topology import invalid_topology, read_topology
 
     try:

@@ -18,7 +18,7 @@ from contextlib import nullcontext
 from types import FrameType
 from typing import Any, Final, NoReturn
 
-from coordq.blocking_waits import wait_observer, while_blocked
+from coordq.blocking_waits import blocking_call_hook, wait_observer
 from coordq.runtime.executor.containment import event_loop
 from coordq.runtime.executor.containment.process_exit import flush_output
 from coordq.terminal import traceback_lines, write_lines
@@ -33,7 +33,7 @@ _CALLERS: Final = (
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 
 
-def keep_private(sock: socket.socket) -> None:
+def close_in_forks(sock: socket.socket) -> None:
     """Keep a socket from forks and programs, so that it closes when this process ends."""
     sock.set_inheritable(False)
     _sockets.add(sock)
@@ -56,7 +56,9 @@ def install(signals: Collection[signal.Signals] = ()) -> None:
         if forking.from_worker:
             _reset_signals(signals)
             _close_sockets()
-            while_blocked.set(nullcontext)  # or a wait would run the worker's queued handlers here
+            blocking_call_hook.set(
+                nullcontext
+            )  # or a wait would run the worker's queued handlers here
             wait_observer.set(None)
             _exit_on_return(sys._getframe().f_back)  # noqa: SLF001 - documented, despite its name
         unblock()

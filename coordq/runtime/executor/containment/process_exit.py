@@ -39,7 +39,7 @@ def exit_now(code: int) -> NoReturn:
         os._exit(code)
 
 
-def limit_exit(code: int) -> None:
+def force_exit_later(code: int) -> None:
     """Exit with `code` after a few seconds, unless Python has ended normally by then."""
     began = threading.Lock()
     atexit.register(began.acquire, blocking=False)  # registered last, so it is called first

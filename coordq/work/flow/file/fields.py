@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from coordq.config_file import read_duration, unknown_key
-from coordq.data_file import as_text, as_value
 from coordq.errors import CoordqError
+from coordq.file_reader import as_text, as_value
 from coordq.work.flow.file.text import refuse as refuse_file
 from coordq.work.flow.flow_base import as_list
 from coordq.work.options import NAMES

@@ -42,8 +42,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from coordq.data_file import as_text, as_value
+from coordq.file_reader import as_text, as_value
 from coordq.suggestions import did_you_mean
+from coordq.work.ambiguous_values import from_yaml
 from coordq.work.flow.file.fields import FieldReader
 from coordq.work.flow.file.includes import IncludedFlow, IncludeScope
 from coordq.work.flow.file.text import SizeBudget, fill_parameters, read_data, read_text
@@ -54,7 +55,6 @@ from coordq.work.flow.plan import OUTCOMES, POLICIES
 from coordq.work.flow.step import ERROR, FirstResult, Step, StepGroup, StepResult
 from coordq.work.flow.topological_sort import ordered
 from coordq.work.options import NAMES
-from coordq.work.written_values import from_yaml
 
 _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",

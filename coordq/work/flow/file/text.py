@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from coordq import data_file
+from coordq import file_reader
 from coordq.config_file import substitute, variables_in
 from coordq.errors import InvalidFlow
 
@@ -22,7 +22,7 @@ def refuse(path: Path, why: str, **facts: Any) -> NoReturn:
 def read_text(path: Path) -> str:
     """The text of a file. Raises InvalidFlow."""
     try:
-        return data_file.read_text(path)
+        return file_reader.read_text(path)
     except ValueError as error:
         refuse(path, str(error))
 
@@ -31,7 +31,7 @@ class SizeBudget:
     """Limits the characters of all files of one flow, with their parameters filled in."""
 
     def __init__(self) -> None:
-        self._left = data_file.SIZE_MAX
+        self._left = file_reader.SIZE_MAX
 
     def spend(self, characters: int, path: Path) -> None:
         """Count characters of the file at `path`. Raises InvalidFlow above the limit."""
@@ -40,14 +40,14 @@ class SizeBudget:
             refuse(
                 path,
                 "with its parameters and included files, the flow has more than "
-                f"{data_file.SIZE_MAX:,} characters: build it in Python",
+                f"{file_reader.SIZE_MAX:,} characters: build it in Python",
             )
 
 
 def read_data(text: str, path: Path) -> dict[str, Any]:
     """Parse JSON if the file is named `.json`, else YAML. Raises InvalidFlow."""
     try:
-        data = data_file.parse(text, ".json" if path.suffix.lower() == ".json" else ".yaml")
+        data = file_reader.parse(text, ".json" if path.suffix.lower() == ".json" else ".yaml")
     except ValueError as error:
         refuse(path, str(error))
     if not isinstance(data, dict):

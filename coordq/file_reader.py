@@ -63,7 +63,7 @@ def read_lines(file: IO[bytes]) -> Iterator[bytes]:
         yield line
 
 
-class Unquoted(str):
+class UnquotedScalar(str):
     """Text in YAML that can also be read as a number or truth value, such as `1.10`."""
 
     __slots__ = ("value",)
@@ -71,16 +71,16 @@ class Unquoted(str):
 
 
 def as_value(data: Any) -> Any:
-    """`data` with each `Unquoted` in it as a number or truth value."""
+    """`data` with each `UnquotedScalar` in it as a number or truth value."""
     if isinstance(data, dict):
         return {key: as_value(one) for key, one in data.items()}
     if isinstance(data, list):
         return [as_value(one) for one in data]
-    return data.value if isinstance(data, Unquoted) else data
+    return data.value if isinstance(data, UnquotedScalar) else data
 
 
 def as_text(data: Any, *, except_keys: Container[str] = ()) -> Any:
-    """`data` with each `Unquoted` in it as text, but not below these keys."""
+    """`data` with each `UnquotedScalar` in it as text, but not below these keys."""
     if isinstance(data, dict):
         return {
             key: as_value(one) if key in except_keys else as_text(one, except_keys=except_keys)
@@ -88,13 +88,13 @@ def as_text(data: Any, *, except_keys: Container[str] = ()) -> Any:
         }
     if isinstance(data, list):
         return [as_text(one, except_keys=except_keys) for one in data]
-    return str(data) if isinstance(data, Unquoted) else data
+    return str(data) if isinstance(data, UnquotedScalar) else data
 
 
 def parse(text: str, suffix: str) -> Any:
     """Parse JSON for the suffix `.json`, TOML for `.toml`, and else YAML. Raises ValueError.
 
-    Numbers and truth values of YAML are `Unquoted`: the caller knows where it wants text.
+    Numbers and truth values of YAML are `UnquotedScalar`: the caller knows where it wants text.
     """
     parser = {".json": _parse_json, ".toml": _parse_toml}.get(suffix.lower(), _parse_yaml)
     try:
@@ -281,7 +281,7 @@ class _YAMLReader:
                 return text
         if value is None:
             return None if text in _NULLS else text
-        found = Unquoted(text)
+        found = UnquotedScalar(text)
         found.value = value
         return found
 

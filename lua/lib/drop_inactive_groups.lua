@@ -1,14 +1,14 @@
 --[[
-lib/gone_groups: frees a full channel of the messages of groups that are gone, without waiting for bus/cleanup.
+lib/drop_inactive_groups: frees a full channel of the messages of inactive groups, without waiting for bus/cleanup.
 
-An ephemeral group is gone when its consumers have been silent for a minute, or for ten seconds since a publisher found
+An ephemeral group is inactive when its consumers have been silent for a minute, or for ten seconds since a publisher found
 the channel full (field `blocks` of bus:g:<group>). Needs lib/channel and lib/group.
 ]]
 --- @include lib/remove_group
 --- @include lib/detach_group
 local work = { left = 500 }
 
-local function is_gone(group)
+local function is_inactive(group)
   local SILENT_MS, BLOCKING_MS, key, last = 60000, 10000, KEYS[1] .. 'bus:g:' .. group, nil
   for _, consumer in ipairs(redis.call('HKEYS', KEYS[1] .. 'bus:consumers:' .. group)) do
     last = math.max(last or 0, tonumber(redis.call('ZSCORE', KEYS[1] .. 'bus:consumer-heartbeats', consumer) or 0))
@@ -24,11 +24,11 @@ local function is_gone(group)
 end
 
 -- Returns whether the groups or the entries of the channel have changed.
-local function drop_gone_groups(channel)
+local function drop_inactive_groups(channel)
   local changed, left = false, work.left
   for group, status in pairs(channel.group_states) do
     local settings = status == '+' and string.sub(group, 1, 1) ~= '@' and get_group_settings(group)
-    if settings and settings.ephemeral and is_gone(group) then
+    if settings and settings.ephemeral and is_inactive(group) then
       remove_group(group, 'ephemeral')
       redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group, '-')
       changed, status = true, '-'

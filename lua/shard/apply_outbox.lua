@@ -1,14 +1,14 @@
 --[[
-shard/apply_messages: applies messages from another shard, each once.
+shard/apply_outbox: applies the entries of another shard's outbox, each once.
 
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  source    the other shard
-ARGV[2...]         messages, as shard/read_outbox returned them there
+ARGV[2...]         entries, as shard/read_outbox returned them there
 
 Returns  {applied, {problem, ...}}
-         applied   the number of the last of these messages
-         problem   text about a message that failed; it is skipped
+         applied   the number of the last of these entries
+         problem   text about an entry that failed; it is skipped
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -99,10 +99,10 @@ handlers['give-way'] = function(id, slot)
 end
 
 local function apply(text)
-  local message = cjson.decode(text)
-  local kind = message[2]
+  local entry = cjson.decode(text)
+  local kind = entry[2]
   local handler = handlers[kind] or get_limits().shared().handlers[kind]
-  handler(unpack(message, 3))
+  handler(unpack(entry, 3))
   propagate_completions()
 end
 

@@ -7,7 +7,7 @@ writer has no type hints, so it sends the likelier reading, and names the other 
 
 For each such parameter it has the other readings by their path in the value. Where none is listed,
 the other reading of a number or truth value is its JSON. A worker reads the header only after the
-hints have refused the arguments. A message has the same text in its envelope, as `written`.
+hints have refused the arguments. A message has the same text in its field `other_readings`.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.data_file import Unquoted, as_value
+from coordq.file_reader import UnquotedScalar, as_value
 from coordq.json_fields import read_json
 from coordq.work.options import HEADERS_MAX
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
 
-HEADER: Final = "coordq-written"
+HEADER: Final = "coordq-other-readings"
 _WANTS_TEXT: Final = frozenset({"string_type", "literal_error", "enum", "path_type"})
 """Kinds of pydantic's errors."""
 
 
 @dataclass(frozen=True, slots=True)
-class WrittenValue:
+class AmbiguousValue:
     """An argument that can be read in two ways."""
 
     value: Any
@@ -39,34 +39,34 @@ class WrittenValue:
 
 
 def from_yaml(data: Any) -> Any:
-    """Returns an argument of a flow file; as a WrittenValue if something in it is `Unquoted`."""
+    """Returns an argument of a flow file; an AmbiguousValue if it contains an `UnquotedScalar`."""
     found = dict(_unquoted_in(data, ()))
     others = {path: str(one) for path, one in found.items() if one != json.dumps(one.value)}
-    return WrittenValue(as_value(data), others) if found else data
+    return AmbiguousValue(as_value(data), others) if found else data
 
 
-def _unquoted_in(data: Any, path: tuple[str, ...]) -> Iterator[tuple[str, Unquoted]]:
-    if isinstance(data, Unquoted):
+def _unquoted_in(data: Any, path: tuple[str, ...]) -> Iterator[tuple[str, UnquotedScalar]]:
+    if isinstance(data, UnquotedScalar):
         yield "/".join(path), data
     elif isinstance(data, dict | list):
         for key, inner in data.items() if isinstance(data, dict) else enumerate(data):
             yield from _unquoted_in(inner, (*path, str(key)))
 
 
-def unwrap(
+def split_readings(
     args: Mapping[str, Any], options: Mapping[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Returns plain arguments, and the options with the header for each WrittenValue.
+    """Returns plain arguments, and the options with the header for each AmbiguousValue.
 
     A parameter for which the headers have no room keeps its first reading only.
     """
-    written = {name: one for name, one in args.items() if isinstance(one, WrittenValue)}
-    plain = {**args, **{name: one.value for name, one in written.items()}}
+    ambiguous = {name: one for name, one in args.items() if isinstance(one, AmbiguousValue)}
+    plain = {**args, **{name: one.value for name, one in ambiguous.items()}}
     headers = options.get("headers") or {}
     room = HEADERS_MAX - len(HEADER) - len(str(headers))
     kept: dict[str, Any] = {}
-    for name in sorted(written):
-        entry = {name: written[name].other_readings}
+    for name in sorted(ambiguous):
+        entry = {name: ambiguous[name].other_readings}
         if (size := len(json.dumps(entry))) <= room:
             room -= size
             kept |= entry

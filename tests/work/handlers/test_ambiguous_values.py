@@ -12,12 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import coordq
-from coordq.data_file import as_value, parse
+from coordq.file_reader import as_value, parse
 from coordq.fleet.semantic.routes_file import read_routes
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.testing import InProcessWorker, run_burst
+from coordq.work.ambiguous_values import HEADER, from_yaml, split_readings, with_other_readings
 from coordq.work.flow.file.parser import parse_file
-from coordq.work.written_values import HEADER, from_yaml, unwrap, with_other_readings
 from tests.interfaces.conftest import Shell
 from tests.waiting import wait_until
 
@@ -78,7 +78,9 @@ def test_texts_in_yaml_stay_as_they_were_written(words: list[str]) -> None:
     """At any depth, and as keys."""
     data = parse(f"{words[0]}:\n" + "".join(f"- {word}\n" for word in words), ".yaml")
 
-    assert received(*unwrap({"nested": from_yaml(data)}, {})) == {"nested": {words[0]: words}}
+    assert received(*split_readings({"nested": from_yaml(data)}, {})) == {
+        "nested": {words[0]: words}
+    }
 
 
 def test_yaml_has_no_octal_and_no_base_60() -> None:

@@ -19,13 +19,13 @@ GRACE_S: Final = 3.0
 heartbeat, before their leases are taken back."""
 
 
-class DueWork(ShardService):
+class LeaderFallback(ShardService):
     """Promotes tasks, takes back expired claims and fires schedules.
 
     It needs no election and writes without an epoch: these scripts are safe for many callers.
     """
 
-    name: ClassVar[str] = "due-work"
+    name: ClassVar[str] = "leader-fallback"
 
     def __init__(self) -> None:
         super().__init__()
