@@ -353,6 +353,11 @@ def probed(root: str, visit: str) -> str:
     return f"{root}probed:{visit}"
 
 
+def shed_nonce(root: str, nonce: str) -> str:
+    """A call of shard/shed_task that has shed a task: STRING, expires."""
+    return f"{root}shed-nonce:{nonce}"
+
+
 def outboxes(root: str) -> str:
     """Shards for which the outbox has entries: SET."""
     return f"{root}outboxes"

@@ -72,7 +72,7 @@ def _mode(on_full: str, template: TaskTemplate) -> str:
 
 
 def _script(on_full: str) -> str:
-    return "work/enqueue_shedding" if on_full == "shed" else "work/enqueue"
+    return "work/enqueue_shedding" if on_full.startswith("shed") else "work/enqueue"
 
 
 def enqueue_many(requests: Sequence[TaskRequest], *, on_full: str) -> Call[list[EnqueueResult]]:

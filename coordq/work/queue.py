@@ -136,20 +136,12 @@ def set_queue_options(
 ) -> Call[Queue]:
     """Set options of a queue on one shard, by the names of its fields; None: leave it unchanged.
 
-    Each shard gets its part of a bound, at least 1. The reply is this shard's part of the queue.
-    Raises InvalidOption, InvalidName.
+    The reply is this shard's part of the queue. Raises InvalidOption, InvalidName.
     """
     check_name("queue", name)
     chosen = _checked(settings)
-    args: list[str | int] = [name]
-    for key in _ARGUMENT_ORDER:
-        value = chosen.get(key)
-        if value and key in _SETTINGS:
-            value = max(1, value // shards + (shard < value % shards))
-        args.append("" if value is None else value)
-    return Call(
-        "work/set_queue_options", shard, tuple(args), lambda flat: read_queue(name, flat, -1)
-    )
+    args: tuple[str | int, ...] = (name, *(chosen.get(key, "") for key in _ARGUMENT_ORDER), shards)
+    return Call("work/set_queue_options", shard, args, lambda flat: read_queue(name, flat, -1))
 
 
 def _checked(settings: dict[str, int | bool | None]) -> dict[str, int]:
@@ -229,7 +221,8 @@ def merge_queues(parts: list[Queue]) -> Queue:
         paused=any(part.paused for part in parts),
         strict_priority=any(part.strict_priority for part in parts),
         fair=all(part.fair for part in parts),
-        **{key: sum(getattr(part, key) for part in parts) for key in (*_SETTINGS, *_COUNTERS)},
+        **{key: sum(getattr(part, key) for part in parts) for key in _COUNTERS},
+        **{key: max(getattr(part, key) for part in parts) for key in _SETTINGS},
         oldest_ready_ms=max(ages, default=None),
     )
 

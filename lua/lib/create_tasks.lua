@@ -3,10 +3,13 @@ lib/create_tasks: creates tasks from requests.
 
 Shared by work/enqueue, work/enqueue_shedding and work/fire_schedule, whose headers describe arguments and results.
 `requests_at` is the position of on_full, after which the groups follow. `make_room` is nil, or from lib/shed.
+
+A shard that has only a share of a queue's bounds does not know whether the queue is full. It neither rejects nor sheds,
+but answers "-", until the caller has asked the other shards and passes reject-now or shed-now.
 ]]
 local ARGS_INLINE_MAX = 2048
 local ONE_AT_ONCE = '0 0 0 b 1 q 0 0 {"concurrency":1}' -- see lib/limit_slots
-local on_full, ignore_read_only = string.match(ARGV[requests_at], '^([^!]*)(!?)$')
+local on_full, when, ignore_read_only = string.match(ARGV[requests_at], '^(%l*)%-?(%l*)(!?)$')
 local records, large_args, room_left, reply
 local written = false
 local handled, taken_keys = {}, {} -- ids that this call has handled; unique keys that it took: key -> id
@@ -52,9 +55,12 @@ local function room_in(name)
     left = false
     if settings.bounded then
       local tasks, bytes = backlog_of(name)
+--- @include lib/backlog_share
+      local share = get_share(name)
       left = {
-        tasks = settings.high > 0 and settings.high - tasks or math.huge,
-        bytes = settings.max_bytes > 0 and settings.max_bytes - bytes or math.huge,
+        tasks = settings.high > 0 and (share and share.tasks or settings.high) - tasks or math.huge,
+        bytes = settings.max_bytes > 0 and (share and share.bytes or settings.max_bytes) - bytes or math.huge,
+        may_grow = share and when ~= 'now',
       }
     end
     room_left[name] = left
@@ -176,7 +182,7 @@ local function create_task(group, id, args, existing)
   local left = on_full ~= 'force' and room_in(group.queue)
   if left then
     local fits = left.tasks >= 1 and left.bytes >= size
-    if not fits and not make_room then return '-' end
+    if not fits and (not make_room or left.may_grow) then return '-' end
     if not fits and not make_room(group, id, args, left, size) then
       handled[id] = true
       return '!'
@@ -257,8 +263,13 @@ end
 local function write_groups(groups)
   local full = create_all(groups, make_room and find_existing(groups))
   -- these tasks themselves may fill the queue, created by a call whose reply was lost
-  if full then full = create_all(groups, find_existing(groups)) end
-  if full and on_full == 'reject' then return queue_full_reply(full) end
+  if full and not make_room then full = create_all(groups, find_existing(groups)) end
+  if full and on_full == 'reject' then
+    if not room_left[full].may_grow then return queue_full_reply(full) end
+    release_unique_keys()
+    for at = 2, #reply do reply[at] = '-' end
+    return reply
+  end
   -- one write for all, which fails if any of them exists; only then it is checked which
   if #records > 0 and redis.call('MSETNX', unpack(records)) == 0 then
     create_all(groups, find_existing(groups))

@@ -4,6 +4,7 @@ lib/queue: reads a queue's settings and updates its counters.
 HASH queue:<name>
   settings   "<paused> <strict> <high> <low> <max_bytes>", missing while all are 0, and " 1" behind it
              when tenants do not take turns
+  share      on several shards: "<version> <tasks> <bytes> <locked_until>", see shard/backlog_share
   wanted     when a producer last found the queue full, in milliseconds
   ready, scheduled, running, bytes (spec and arguments of waiting tasks): current values
   enqueued, started, succeeded, failed, cancelled, retried, reclaimed (expired leases), parked (had to wait for
@@ -55,6 +56,7 @@ local function wake_producers(name, settings)
   if settings.max_bytes > 0 and bytes >= settings.max_bytes then return end
   local key = KEYS[1] .. 'space:' .. name
   local room = settings.high > 0 and math.max(1, math.min(64, settings.high - tasks)) or 64
+  if redis.call('HEXISTS', KEYS[1] .. 'queue:' .. name, 'share') == 1 then room = 1 end -- other shards may be full
   local tokens = {}
   for i = 1, room - redis.call('LLEN', key) do tokens[i] = '1' end
   if #tokens == 0 then return end

@@ -21,7 +21,8 @@ ARGV[2...]         groups of tasks that differ only in id and arguments, each:
          amount      how many tasks follow, each: id, args (a JSON object)
 
 Returns  {"ok", s1, s2, ...}     one status per task in order: "+" created (also by an earlier call with the
-                                 same id), "=<id>" refused: <id> holds its unique key, "-" the queue is full
+                                 same id), "=<id>" refused: <id> holds its unique key, "-" the queue is full,
+                                 or the share of this shard: see lib/create_tasks
          {"full", queue, depth, high, bytes, max_bytes}  nothing was changed
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 

@@ -3,7 +3,7 @@ work/enqueue_shedding: creates tasks like work/enqueue, and makes room by sheddi
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  on_full   shed, or shed! as in work/enqueue
+ARGV[1]  on_full   shed or shed-now (see lib/create_tasks), with a "!" as in work/enqueue
 ARGV[2...]         as in work/enqueue
 
 Returns  {"ok", s1, s2, ...}  as in work/enqueue, and "!": the queue was full of tasks at least as urgent, so this one

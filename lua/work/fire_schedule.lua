@@ -13,7 +13,7 @@ ARGV[7]  words     the occurrence in words, for events
 ARGV[8]  missed    how many missed occurrences are skipped
 ARGV[9]  overlap   if an earlier run has not ended: skip | queue | cancel-oldest
 ARGV[10] policy    which missed occurrences run: skip | one | all
-ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force
+ARGV[11] on_full   wait (the occurrence stays due) | reject (it is skipped) | force; see lib/create_tasks for reject-now
 ARGV[12...]        the task, as one group of work/enqueue; nothing when all occurrences are skipped
 
 Returns  {"fired", id}       also when an earlier call did it

@@ -10,11 +10,13 @@ ARGV[4]  high      tasks at which the queue is full, 0 = no limit
 ARGV[5]  low       tasks at which it takes more again
 ARGV[6]  max_bytes bytes, 0 = no limit
 ARGV[7]  fair      1 or 0: whether tenants take turns, or the oldest task is next
+ARGV[8]  shards    how many the namespace has
 
 Returns  {field, value, ...}  the queue as it is now
 ]]
 --- @include lib/clock
 --- @include lib/queue
+--- @include lib/backlog_share
 --- @include lib/ready_lists
 --- @include lib/ready_index
 local name = ARGV[1]
@@ -30,6 +32,9 @@ redis.call('PERSIST', key)
 local unfair = ARGV[7] == '' and before.unfair or ARGV[7] == '0'
 redis.call('HSET', key, 'settings', table.concat(values, ' ') .. (unfair and ' 1' or ''))
 redis.call('SADD', KEYS[1] .. 'queues', name)
+if ARGV[8] ~= '1' and ARGV[4] .. ARGV[6] ~= '' then -- the next producer divides the new bounds
+  set_share(name, (get_share(name) or { version = 0 }).version + 1, 0, 0, 0)
+end
 settings_cache = {}
 local settings = get_queue_settings(name)
 for _, list in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. name, 0, -1)) do

@@ -197,7 +197,7 @@ def test_a_full_queue_refuses(client: Client, worker: SimulatedWorker) -> None:
 
     with pytest.raises(QueueFull) as caught:
         client.tasks.enqueue("job", on_full="reject")
-    assert caught.value.depth == 2
+    assert caught.value.depth == 2 * shards
 
     worker.run()
     assert client.tasks.enqueue("job", on_full="reject").created

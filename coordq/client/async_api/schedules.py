@@ -86,7 +86,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
 
         Raises ScheduleNotFound, QueueFull, ReadOnly.
         """
-        enqueued = await self._run(schedules.trigger(self._shards, name))
+        enqueued = await self._run(schedules.trigger(self._namespace, self._shards, name))
         return AsyncTaskHandle(self._tasks, enqueued)
 
     async def delete(self, name: str) -> None:

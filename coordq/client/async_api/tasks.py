@@ -112,7 +112,9 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
         result = await self._batcher.get().add(request)
         if result.no_room:
-            result = await self._run(tasks.enqueue_when_room(self._namespace, request))
+            result = await self._run(
+                tasks.enqueue_when_room(self._namespace, self._shards, request)
+            )
         enqueue.check_duplicate(request, result)
         enqueue.check_replicated([result])
         return result
@@ -133,7 +135,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             batches = tasks.batches(requests, self._shards)
             replies = await self._engine.run_many(tasks.batch_calls(requests, batches))
             results = await self._run(
-                tasks.collect_results(self._namespace, requests, batches, replies)
+                tasks.collect_results(self._namespace, self._shards, requests, batches, replies)
             )
         enqueue.check_replicated(results)
         return [AsyncTaskHandle(self, result) for result in results]

@@ -8,8 +8,9 @@ from itertools import islice
 from typing import Final
 
 from coordq.client.operations.operation import Operation
+from coordq.client.operations.shared_backlog import find_room
 from coordq.engine.call import Call
-from coordq.errors import Conflict, InvalidSchedule, ScheduleNotFound, UnrecognizedData
+from coordq.errors import Conflict, InvalidSchedule, QueueFull, ScheduleNotFound, UnrecognizedData
 from coordq.fleet.election import get_leader
 from coordq.fleet.spawner_registry import list_spawners
 from coordq.names import check_name
@@ -201,7 +202,7 @@ def pause(shards: int, name: str, *, paused: bool) -> Operation[ScheduleView]:
             return (yield from get(shards, name))
 
 
-def trigger(shards: int, name: str) -> Operation[EnqueueResult]:
+def trigger(namespace: str, shards: int, name: str) -> Operation[EnqueueResult]:
     """Enqueues the task of a schedule now, also of a paused one.
 
     Raises ScheduleNotFound, QueueFull, ReadOnly.
@@ -209,7 +210,15 @@ def trigger(shards: int, name: str) -> Operation[EnqueueResult]:
     shard = shard_of_schedule(check_name("schedule", name), shards)
     while True:
         _, view = yield from _known(shards, name)
-        done: FireResult = yield store.run_schedule(view, shard=shard)
+        try:
+            done: FireResult = yield store.run_schedule(view, shard=shard)
+        except QueueFull as error:
+            if shards == 1:
+                raise
+            request = view.schedule.task_request(0, shard=shard)
+            if full := (yield from find_room(namespace, shards, [request])):
+                raise full.full_error(request.template.spec.queue) from error
+            continue
         if done.outcome == "fired":
             return EnqueueResult(done.detail)
 

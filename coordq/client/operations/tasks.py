@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 from coordq.blocking_waits import waiting
 from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
+from coordq.client.operations import shared_backlog
 from coordq.client.operations.operation import BLOCK_S, PAGE, Operation, RedisCommand, chunks
 from coordq.clock import monotonic
 from coordq.engine import keys
@@ -105,9 +106,11 @@ def _shared_mode(on_full: str) -> str:
 
 
 def wait_for_room(
-    namespace: str, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
+    namespace: str, shards: int, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
 ) -> Operation[EnqueueResult]:
     """Enqueues a task as soon as its full queue has room. Raises QueueFull after its timeout."""
+    if shards > 1:
+        return (yield from shared_backlog.enqueue_one(namespace, shards, request, make_call))
     deadline = monotonic() + request.template.on_full_timeout_s
     shard = shard_of(request.id)
     space = keys.space(keys.root(namespace, shard), request.template.spec.queue)
@@ -124,24 +127,26 @@ def wait_for_room(
                 return result
 
 
-def enqueue_when_room(namespace: str, request: TaskRequest) -> Operation[EnqueueResult]:
+def enqueue_when_room(
+    namespace: str, shards: int, request: TaskRequest
+) -> Operation[EnqueueResult]:
     """Enqueues a task that found its queue full: waits for room, or raises QueueFull.
 
     A task with on_full="reject" comes here from a batch, which must not be refused as a whole.
     """
-    if request.template.on_full != "reject":
-        return (yield from wait_for_room(namespace, request))
+    if shards > 1 or request.template.on_full != "reject":
+        return (yield from wait_for_room(namespace, shards, request))
     result: EnqueueResult = yield enqueue_calls.enqueue(request, on_full="reject")
     return result
 
 
 def enqueue(
-    namespace: str, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
+    namespace: str, shards: int, request: TaskRequest, make_call: MakeCall = enqueue_calls.enqueue
 ) -> Operation[EnqueueResult]:
     """Enqueues one task. Raises QueueFull, DuplicateTask."""
     result: EnqueueResult = yield make_call(request)
     if result.no_room:
-        result = yield from wait_for_room(namespace, request, make_call)
+        result = yield from wait_for_room(namespace, shards, request, make_call)
     enqueue_calls.check_duplicate(request, result)
     return result
 
@@ -156,6 +161,7 @@ def batch_calls(
 
 def collect_results(
     namespace: str,
+    shards: int,
     requests: Sequence[TaskRequest],
     batches: Sequence[tuple[str, list[int]]],
     replies: Sequence[list[EnqueueResult]],
@@ -165,12 +171,16 @@ def collect_results(
     Raises QueueFull, DuplicateTask.
     """
     results: dict[int, EnqueueResult] = {}
-    for (_, places), reply in zip(batches, replies, strict=True):
+    for (_, places), first_reply in zip(batches, replies, strict=True):
+        reply = first_reply
+        if shards > 1:
+            batch = [requests[at] for at in places]
+            reply = yield from shared_backlog.enqueue_rest(namespace, shards, batch, reply)
         for at, result in zip(places, reply, strict=True):
             done = result
             if not result.created:
                 if result.no_room:
-                    done = yield from wait_for_room(namespace, requests[at])
+                    done = yield from wait_for_room(namespace, shards, requests[at])
                 enqueue_calls.check_duplicate(requests[at], done)
             results[at] = done
     return [results[at] for at in range(len(requests))]

@@ -85,7 +85,7 @@ class SchedulesAPI(APIBase):
 
         Raises ScheduleNotFound, QueueFull, ReadOnly.
         """
-        enqueued = self._run(schedules.trigger(self._shards, name))
+        enqueued = self._run(schedules.trigger(self._namespace, self._shards, name))
         return TaskHandle(self._tasks, enqueued)
 
     def delete(self, name: str) -> None:

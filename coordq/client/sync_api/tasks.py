@@ -113,7 +113,7 @@ class TasksAPI(APIBase):
     def _enqueue(self, request: TaskRequest) -> EnqueueResult:
         result = self._batcher.get().add(request)
         if result.no_room:
-            result = self._run(tasks.enqueue_when_room(self._namespace, request))
+            result = self._run(tasks.enqueue_when_room(self._namespace, self._shards, request))
         enqueue.check_duplicate(request, result)
         enqueue.check_replicated([result])
         return result
@@ -133,7 +133,9 @@ class TasksAPI(APIBase):
             requests = self._builder.build_many(items, options)
             batches = tasks.batches(requests, self._shards)
             replies = self._engine.run_many(tasks.batch_calls(requests, batches))
-            results = self._run(tasks.collect_results(self._namespace, requests, batches, replies))
+            results = self._run(
+                tasks.collect_results(self._namespace, self._shards, requests, batches, replies)
+            )
         enqueue.check_replicated(results)
         return [TaskHandle(self, result) for result in results]
 

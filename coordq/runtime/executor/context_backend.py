@@ -112,7 +112,8 @@ class ContextBackend:
             return as_spawn(plain, claim.key, child, task_id, strict=strict)
 
         receipt = await run_operation_async(
-            self._engine, tasks.enqueue(self._engine.namespace, order, make_call)
+            self._engine,
+            tasks.enqueue(self._engine.namespace, self._engine.shards, order, make_call),
         )
         return receipt.id
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, NamedTuple
 
 from coordq.engine.call import Argument, Call
@@ -211,6 +211,12 @@ def run_schedule(view: ScheduleView, *, shard: int) -> Call[FireResult]:
         return call.read(reply)
 
     return Call(call.script, shard, call.args, read)
+
+
+def with_full_queue(call: Call[FireResult]) -> Call[FireResult]:
+    """A call of `fire_schedule` for a caller who knows that no shard has room."""
+    at = 10  # on_full
+    return replace(call, args=(*call.args[:at], f"{call.args[at]!s}-now", *call.args[at + 1 :]))
 
 
 def _fire_call(

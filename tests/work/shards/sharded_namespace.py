@@ -33,6 +33,7 @@ class ShardedNamespace:
             (shard.shard, int(target))
             for shard in self.shards
             for target in shard.execute("SMEMBERS", shard.key("outboxes"))
+            if target in {b"%d" % number for number in range(SHARDS)}
         ]:
             for pair in pairs:
                 run_operation(self.client.engine, flush_outbox(*pair))

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from coordq.errors import InvalidName, InvalidOption, UnrecognizedData
-from coordq.work.queue import set_queue_options
 from tests.work.shard_client import ShardClient
 
 
@@ -33,17 +31,6 @@ def test_a_configured_queue_exists(shard: ShardClient) -> None:
     shard.set_queue_options("fresh", max_backlog=5)
 
     assert shard.queue("fresh").max_backlog == 5
-
-
-def test_limits_are_divided_among_shards(shard: ShardClient) -> None:
-    """A limit applies to the whole queue, and each shard holds a part of it."""
-    queue = shard.run(
-        set_queue_options(0, "default", shards=4, max_backlog=10, resume_at=1, max_bytes=1001)
-    )
-
-    assert (queue.max_backlog, queue.resume_at, queue.max_bytes) == (3, 1, 251)
-    parts = [set_queue_options(at, "default", shards=4, max_backlog=10) for at in range(4)]
-    assert [shard.run(replace(call, shard=0)).max_backlog for call in parts] == [3, 3, 2, 2]
 
 
 @pytest.mark.parametrize(
