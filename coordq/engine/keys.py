@@ -328,6 +328,11 @@ def limit_refused(root: str, slot: str) -> str:
     return f"{root}limit-refused:{slot}"
 
 
+def holders_checked(root: str, task_id: str) -> str:
+    """A task has checked that the holders of its limit still run: STRING, expires; shard 0 only."""
+    return f"{root}holders-checked:{task_id}"
+
+
 def permit(root: str, task_id: str) -> str:
     """What a task of another shard holds of its limits: STRING; shard 0 only."""
     return f"{root}permit:{task_id}"

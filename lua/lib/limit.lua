@@ -148,17 +148,7 @@ local function get_admission()
     limits.shared().save_permit(task)
   end
 
-  -- Returns "gone" when the task itself was cancelled, "free" when a slot is free now.
-  local function apply_policy(task, slot, limit)
-    if limit.policy == 's' then
-      if not task.is_remote then cancel_waiting(task, slot, 'skipped') end
-      return 'gone'
-    end
-    write_held_back()
-    local competitors = competitors_of(task, slot)
-    if #competitors <= limit.concurrency then return nil end
-    table.sort(competitors, is_older)
-    local chosen = limit.policy == 'o' and competitors[1] or competitors[#competitors]
+  local function give_way(chosen, task, slot)
     if chosen.is_remote then return chosen == task and 'gone' or cancel_remote(chosen, slot) end
     if chosen.state == 'r' then
       cancel_task(chosen, 'limit ' .. slot .. ' gave its slot to another task')
@@ -167,6 +157,24 @@ local function get_admission()
     local held = limits.has_flag(chosen, 'h')
     cancel_waiting(chosen, slot, 'gave-way')
     return chosen == task and 'gone' or held and 'free' or nil
+  end
+
+  -- Returns "gone" when the task itself was cancelled, "free" when a slot is free now.
+  local function apply_policy(task, slot, limit)
+    if limit.is_shared and limits.shared().checks_holders(task, slot) then return nil end
+    if limit.policy == 's' then
+      if not task.is_remote then cancel_waiting(task, slot, 'skipped') end
+      return 'gone'
+    end
+    write_held_back()
+    local competitors, outcome = competitors_of(task, slot), nil
+    table.sort(competitors, is_older)
+    -- on several shards more than one may have gathered while the holders were checked
+    for at = 1, math.min(#competitors - limit.concurrency, limit.is_shared and COMPETITORS_MAX or 1) do
+      local result = give_way(competitors[limit.policy == 'o' and at or #competitors + 1 - at], task, slot)
+      if outcome ~= 'gone' then outcome = result or outcome end
+    end
+    return outcome
   end
 
   -- For a task of another shard; returns the end of its verdict, see shard/grant_permits.

@@ -13,6 +13,7 @@ blocks a limit: waiting tasks ask again, and shard 0 checks back on each permit 
   On shard 0
   STRING permit:<id>          the request that was granted; flag x: the task is being cancelled
   ZSET limit-remote:<slot>    ids of refused tasks, best first
+  STRING holders-checked:<id> one of the holders that a task has just checked, see `checks_holders`
   On other shards
   STRING permit-request:<id>  "<ticket> <entry> <the slot that it waited for, or ->"
   ZSET limit-waiting:~asking  entries of tasks whose request is on its way, scored by when it counts as lost
@@ -58,7 +59,7 @@ end
 -- Returns a request as a task, with all that limits read of one.
 function shared.parse_request(text)
   local id, ticket, rank, flags, queue, name, options = string.match(text, '^(%w+) (%d+) (%S+) (%S+) (%S+) (%S+)(.*)$')
-  return id and { id = id, ticket = ticket, rank = rank, flags = flags, queue = queue, name = name, options = options,
+  return id and #id == 22 and { id = id, ticket = ticket, rank = rank, flags = flags, queue = queue, name = name, options = options,
     is_remote = true }
 end
 
@@ -119,6 +120,29 @@ local function invite_best(slot)
   end
   local is_empty = clean_up_if_empty(slot) and redis.call('EXISTS', key('limit-remote:', slot)) == 0
   if not is_empty then limits.wake_at(slot, math.max(later, now + 1)) end
+end
+
+-- A policy must not cancel a task for a holder that has ended, but whose release is still in an outbox. So the task first
+-- waits for an answer from each shard with a holder, which comes after such releases. Returns whether it has to wait.
+function shared.checks_holders(task, slot)
+  local HOLDERS_MAX, seen, holders = 100, {}, {}
+  local checked = read_or_nil('GET', key('holders-checked:', task.id))
+  if checked and redis.call('ZSCORE', key('slots:', slot), checked) then return false end
+  for _, id in ipairs(redis.call('ZREVRANGE', key('slots:', slot), 0, HOLDERS_MAX - 1)) do
+    local shard = string.sub(id, 10, 11)
+    if not seen[shard] and shared.load_permit(id) then seen[shard], holders[#holders + 1] = true, id end
+  end
+  if holders[1] then handlers['holder-checked'](task.id, slot, holders[1], unpack(holders)) end
+  return holders[1] ~= nil
+end
+
+handlers['check-holder'] = function(...) send_to_shard(0, 'holder-checked', ...) end
+
+handlers['holder-checked'] = function(id, slot, newest, next_holder, ...)
+  if next_holder then return send_to_shard(next_holder, 'check-holder', id, slot, newest, ...) end
+  redis.call('SET', key('holders-checked:', id), newest, 'PX', ASK_AGAIN_MS)
+  if is_on_other_shard(id) then return send_to_shard(id, 'invite', id, slot) end
+  if (load_record(id) or {}).state == 'q' then handlers.invite(id, slot) end
 end
 
 -- before: only a permit with a lower ticket is meant, not that of the task's next run.

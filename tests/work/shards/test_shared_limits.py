@@ -80,9 +80,41 @@ def test_a_policy_sees_all_shards(
     old, new = enqueue_in_order(shards, *where)
     shards.claim(where[0])
 
-    assert shards.claim(where[1]) == []
+    assert shards.claim(where[1]) == shards.claim_all() == []
     assert shards.state(new) == ("ready" if policy == "cancel-oldest" else "cancelled")
     assert ("cancelling" in shards[old].event_kinds(old)) == (policy == "cancel-oldest")
+
+
+@pytest.mark.parametrize("policy", ["skip", "cancel-newest"])
+@pytest.mark.parametrize("shard", [0, 1, 2])
+def test_a_task_that_has_ended_pushes_nobody_out(
+    shards: ShardedNamespace, policy: str, shard: int
+) -> None:
+    """Its release is still in the outbox when the next one asks. Those after it do give way."""
+    shards.client.limits.set("task:job", concurrency=1, on_conflict=policy)
+    enqueue_in_order(shards, 1)
+    shards.finish(*shards.claim(1))
+    ids = enqueue_in_order(shards, shard)
+    assert [one.id for one in shards.claim(shard) + shards.claim_all()] == ids
+    late = enqueue_in_order(shards, 0, 2, 3)
+
+    assert shards.claim_all() == shards.claim_all() == []
+    assert {shards.state(one) for one in late} == {"cancelled"}
+
+
+def test_a_late_repeat_leaves_the_permit_to_a_restart(shards: ShardedNamespace) -> None:
+    """A worker froze before the reply. Its task keeps the slot, and another worker runs it."""
+    shards.client.limits.set("task:job", concurrency=1)
+    shards[1].enqueue()
+    verdicts = shards[0].run(grant_permits(shards[1].claim().permit_requests))
+    call = claim_permitted(1, claim_request(), verdicts)
+    shards[1].expire_leases(*shards[1].run(call).claims)
+    shards[1].reclaim_expired()
+    assert len(shards.claim(1)) == 1
+    shards[1].run(call)
+    shards[2].enqueue()
+
+    assert shards.claim_all() == []
 
 
 def test_a_late_release_does_not_free_the_next_run(shards: ShardedNamespace) -> None:
