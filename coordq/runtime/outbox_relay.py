@@ -17,7 +17,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.runtime.redis_outages import RefusalBackoff
-from coordq.work.shards.outbox import flush_outbox
+from coordq.work.shards.outbox import flush_outbox, read_shards
 
 CHECK_S: Final = 2.0
 """How often a relay looks for entries that another one has left when it died."""
@@ -38,11 +38,7 @@ async def _targets(engine: AsyncEngine, source: int) -> list[int]:
     if engine.shards == 1:
         return []
     key = keys.outboxes(keys.root(engine.namespace, source))
-    return _read_shards(engine, await engine.execute(source, "SMEMBERS", key))
-
-
-def _read_shards(engine: AsyncEngine, members: list[bytes]) -> list[int]:
-    return [int(one) for one in members if one.isdigit() and int(one) < engine.shards]
+    return read_shards(await engine.execute(source, "SMEMBERS", key), engine.shards)
 
 
 class OutboxRelay:
@@ -66,7 +62,7 @@ class OutboxRelay:
                         check_at = clock.monotonic() + CHECK_S
                         self._wake(await _targets(engine, self._source))
                     if reply := await connection.block("BZPOPMIN", markers, timeout_s=CHECK_S):
-                        self._wake(_read_shards(engine, [reply[1]]))
+                        self._wake(read_shards([reply[1]], engine.shards))
                     refusals.logged = False
                 except CoordqError as error:
                     await refusals.pause(f"reading the outbox of shard {self._source}", error)

@@ -218,13 +218,12 @@ end
 local function write_edges(edges)
   local by_parent, order, at_once = {}, {}, {}
   for _, edge in ipairs(edges) do
-    local n = edge.n
-    if n == '?' then n = count_edge(edge) end
+    if edge.n == '?' then edge.n = count_edge(edge) end
     if not by_parent[edge.parent] then
       by_parent[edge.parent] = {}
       order[#order + 1] = edge.parent
     end
-    table.insert(by_parent[edge.parent], edge.child .. edge.kind .. n)
+    table.insert(by_parent[edge.parent], edge.child .. edge.kind .. edge.n)
   end
   for _, parent in ipairs(order) do add_edges(parent, by_parent[parent], at_once) end
   return at_once
@@ -307,11 +306,20 @@ local function merge_staged(joins)
   return { { id = flow, ended = 's', flow = flow, edges_done = started } }, amount
 end
 
+local function is_outside_flow(id) return known[id] == false or known[id] and option(known[id], 'f') ~= flow end
+
 -- Outside a flow nothing else keeps the records of the tasks that a task depends on.
 local function keep_parents(edges)
   for _, edge in ipairs(edges) do
-    local child = load_record(edge.child)
-    if child and not string.find(ENDED, child.state, 1, true) then get_retention().need(child, edge.parent, false) end
+    local child = (flow == '' or is_outside_flow(edge.parent)) and load_record(edge.child)
+    if child and flow ~= '' then -- for lib/retry_flow
+      local key = KEYS[1] .. 'pending-parents:' .. child.id
+      local text = edge.parent .. child.id .. edge.kind .. edge.n
+      redis.call('HSET', key, 'outside', (redis.call('HGET', key, 'outside') or '') .. text .. ' ')
+    end
+    if child and (flow ~= '' or not string.find(ENDED, child.state, 1, true)) then
+      get_retention().need(child, edge.parent, false)
+    end
   end
 end
 
@@ -356,7 +364,7 @@ local function add_all()
   local at_once = write_edges(edges)
   if not is_retrying then get_flows().add_tasks(flow, roots_added, at_once) end
   if #roots > 0 and not is_retrying then get_flows().propagate(roots) end
-  if flow == '' then keep_parents(edges) end
+  keep_parents(edges)
   return { 'ok' }
 end
 

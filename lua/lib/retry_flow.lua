@@ -120,11 +120,29 @@ local function make_retry(flow, flows)
     task.flags = flags == '' and '-' or flags
     persist_task(task.id)
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
+    task.waits_again = task.state == 'w'
     if ended then ended_tasks[#ended_tasks + 1] = task end
     -- the tasks that it did not wait for are waiting again by now
     if task.state == 's' and redis.call('HEXISTS', KEYS[1] .. 'pending-parents:' .. task.id, 'rivals') == 1 then
       redis.call('HDEL', KEYS[1] .. 'pending-parents:' .. task.id, 'called')
       redis.call('ZADD', KEYS[1] .. 'due', now, 'c' .. task.id)
+    end
+  end
+
+  -- No pass visits the parents of a task that are outside the flow. The field outside has "<parent><edge>" for each.
+  local function wait_again_outside(id)
+    local edges = redis.call('HGET', KEYS[1] .. 'pending-parents:' .. id, 'outside')
+    for word in string.gmatch(edges or '', '%S+') do
+      local parent_id, edge = string.sub(word, 1, 22), string.sub(word, 23)
+      local parent = load_record(parent_id)
+      if is_on_other_shard(parent_id) then
+        get_waits().add_remote(parent_id, edge)
+      elseif parent and not string.find('sfc', parent.state, 1, true) then
+        get_waits().remove_edge(parent_id, edge)
+        get_waits().add_child(parent, edge)
+      else
+        flows.fire_remote(parent_id, parent and flows.ending_of(parent) or 'c', edge)
+      end
     end
   end
 
@@ -179,6 +197,9 @@ local function make_retry(flow, flows)
       if firing then propagate_again(task) else reset(task, is_partial) end
     end
     if firing and at == 0 then flows.start(flow) else flows.propagate() end
+    for _, task in ipairs(firing and tasks or {}) do
+      if task.waits_again then wait_again_outside(task.id) end
+    end
     if at + read < redis.call('LLEN', key .. ':ids') then
       redis.call('HSET', key, 'at', at + read)
     elseif not firing then

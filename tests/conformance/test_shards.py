@@ -6,12 +6,13 @@ import asyncio
 import time
 from collections.abc import Iterator
 from itertools import pairwise
+from typing import Any
 
 import pytest
 
 import coordq
 from coordq import Agent, Client, Context, Flow, new_id
-from coordq.errors import InvalidOption
+from coordq.errors import InvalidOption, TaskNotFound
 from coordq.ids import shard_of
 from coordq.testing import InProcessWorker, run_burst
 from tests.waiting import wait_until
@@ -40,6 +41,15 @@ async def follow(ctx: Context, ids: list[str]) -> int:
 @agent.task
 async def endless_chain(ctx: Context) -> None:
     await ctx.spawn("endless_chain", detached=True)
+
+
+@agent.task
+async def spawn_after(ctx: Context, other: str, unique: str = "") -> str:
+    options: Any = {"unique": unique} if unique else {}
+    try:
+        return str(await ctx.spawn("span", after=[other], **options))
+    except (InvalidOption, TaskNotFound) as error:
+        return error.code
 
 
 @pytest.fixture(params=["fake", "shards", "cluster"])
@@ -92,3 +102,32 @@ def test_a_busy_shard_leaves_slots_to_the_others(client: Client) -> None:
         wait_until(lambda: first.get().state == "succeeded", what="the chain")
 
         assert client.tasks.enqueue("span", id=new_id(2)).result(60)
+
+
+def test_a_spawn_after_others_refuses_what_cannot_be(client: Client) -> None:
+    """A missing task is an error on any shard, and a unique key is not silently ignored."""
+    cases = [{"other": new_id(0)}, {"other": new_id(1)}]
+    cases += [{"other": client.tasks.enqueue("span").id, "unique": "one"}]
+    parents = [client.tasks.enqueue("spawn_after", args, id=new_id(0)) for args in cases]
+    run_burst(client, agent)
+
+    assert [one.result(0) for one in parents] == [*["task-not-found"] * 2, "invalid-option"]
+
+
+def test_a_retried_flow_waits_again_for_tasks_outside_it(client: Client) -> None:
+    """One of the flows shares the shard of the task; half are retried after it has ended."""
+    outside = client.tasks.enqueue("span", delay=3600)
+    flow = Flow("retried")
+    flow.task("spawn_after", {"other": outside.id})
+    ids = [client.flows.run(flow).id for _ in range(8)]
+    run_burst(client, agent)
+    for one in ids:
+        client.flows.cancel(one)
+    client.tasks.cancel(outside.id)
+    client.tasks.retry(outside.id)
+    for half in (ids[:4], ids[4:]):
+        for one in half:
+            client.flows.retry(one)
+        run_burst(client, agent)
+
+    assert [client.flows.get(one).state for one in ids] == ["succeeded"] * 8

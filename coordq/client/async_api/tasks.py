@@ -239,7 +239,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        return await self._run(tasks.cancel(task_id, arguments.reason(reason)))
+        return await self._run(
+            tasks.cancel(self._namespace, self._shards, task_id, arguments.reason(reason))
+        )
 
     async def retry(self, task_id: str) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.

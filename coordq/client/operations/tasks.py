@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from coordq.blocking_waits import waiting
@@ -13,6 +14,7 @@ from coordq.client.operations.operation import BLOCK_S, PAGE, Operation, RedisCo
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import Call, blocking
+from coordq.errors import RedisUnreachable
 from coordq.ids import shard_of
 from coordq.number_validation import whole
 from coordq.work import enqueue as enqueue_calls
@@ -21,12 +23,14 @@ from coordq.work.cancel import Cancellation, cancel_first_page
 from coordq.work.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.options import BatchKey
 from coordq.work.promote import PromoteResult, promote_due
+from coordq.work.shards.outbox import flush_outbox, read_shards
 from coordq.work.task import Task, TaskState
 
 T = TypeVar("T")
 MakeCall = Callable[..., Call[EnqueueResult]]
 """Makes the call for a request, and takes `on_full`, as `coordq.work.enqueue.enqueue` does."""
 CANCEL_PAGES_MAX: Final = 1000
+CANCEL_HOPS_MAX: Final = 4
 BATCH_BYTES: Final = 1024 * 1024
 LIST_ORDER: Final = (
     TaskState.RUNNING,
@@ -227,7 +231,7 @@ def read_logs(namespace: str, task_id: str) -> Operation[list[str]]:
 # -- change ------------------------------------------------------------------------------------
 
 
-def cancel(task_id: str, reason: str) -> Operation[Cancellation]:
+def cancel(namespace: str, shards: int, task_id: str, reason: str) -> Operation[Cancellation]:
     """Cancels a task and its descendants. Workers and the leader do what this leaves undone."""
     first: tuple[Cancellation, bool] = yield cancel_first_page(task_id, reason=reason)
     cancellation, more = first
@@ -235,4 +239,20 @@ def cancel(task_id: str, reason: str) -> Operation[Cancellation]:
         page: PromoteResult = yield promote_due(shard_of(task_id))
         if page.due_in_ms != 0:
             break
+    if shards > 1:
+        with suppress(RedisUnreachable):
+            yield from _flush_outboxes(namespace, shards, shard_of(task_id))
     return cancellation
+
+
+def _flush_outboxes(namespace: str, shards: int, first: int) -> Operation[None]:
+    """Flushes the outboxes of a shard, then those of the shards that got entries, and so on."""
+    sources = {first}
+    for _ in range(CANCEL_HOPS_MAX):
+        targets: set[int] = set()
+        for source in sources:
+            key = keys.outboxes(keys.root(namespace, source))
+            for target in read_shards((yield RedisCommand(source, ("SMEMBERS", key))), shards):
+                yield from flush_outbox(source, target)
+                targets.add(target)
+        sources = targets

@@ -238,7 +238,9 @@ class TasksAPI(APIBase):
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        return self._run(tasks.cancel(task_id, arguments.reason(reason)))
+        return self._run(
+            tasks.cancel(self._namespace, self._shards, task_id, arguments.reason(reason))
+        )
 
     def retry(self, task_id: str) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.

@@ -22,7 +22,7 @@ from coordq.client.operations.run_operation import run_operation_async
 from coordq.client.task_builder import TaskBuilder
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
-from coordq.errors import CoordqError, StaleClaim, TaskCancelled
+from coordq.errors import CoordqError, InvalidOption, StaleClaim, TaskCancelled
 from coordq.ids import child_id, shard_of
 from coordq.runtime.executor.input_loader import read_records
 from coordq.work import checkpoints
@@ -77,7 +77,9 @@ class ContextBackend:
 
     async def spawn(self, claim: Any, child: SpawnRequest, /) -> str:
         """Create a task; returns its id, which follows from parent and key."""
-        check_shards_exist(child.after, self._engine.shards)
+        if remote := [one for one in child.after if shard_of(one) != shard_of(claim.id)]:
+            await self.keep_tasks(claim, remote)
+            await self.get_outcomes(remote)  # raises TaskNotFound, which the script cannot
         try:
             return await self._spawn(claim, child, child_id(claim.id, child.key))
         except StaleClaim:
@@ -95,7 +97,13 @@ class ContextBackend:
         if child.after:
             delay_ms = math.ceil(to_seconds("delay", options.pop("delay", 0)) * 1000)
             order = self._task_builder.build(name, args, options, near=claim.id)
-            order = order._replace(id=task_id)  # a task that waits holds no unique key
+            if order.template.spec.unique:
+                raise InvalidOption(
+                    "unique= cannot be combined with after=: a task that waits holds no unique "
+                    "key. Call ctx.wait_for first, and then spawn.",
+                    option="unique",
+                )
+            order = order._replace(id=task_id)
             call = add_dependent_task(order, _edges(child), delay_ms=delay_ms)
             await self._engine.run(as_spawn(call, claim.key, child, task_id))
             return task_id

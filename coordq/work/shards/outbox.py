@@ -33,6 +33,11 @@ def flush_outbox(
     return amount
 
 
+def read_shards(members: Sequence[bytes], shards: int) -> list[int]:
+    """The members of SET outboxes that are shards of the namespace."""
+    return [shard for shard in range(shards) if b"%d" % shard in members]
+
+
 def read_outbox(source: int, target: int, *, applied: int = 0) -> Call[list[bytes]]:
     """Delete the entries up to the number `applied`, and read a page of the rest."""
     return Call("shard/read_outbox", source, (target, applied), list)

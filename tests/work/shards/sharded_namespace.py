@@ -9,7 +9,7 @@ from coordq.client.operations.audit import run
 from coordq.client.operations.run_operation import run_operation
 from coordq.ids import shard_of
 from coordq.work.claim import Claim
-from coordq.work.shards.outbox import flush_outbox
+from coordq.work.shards.outbox import flush_outbox, read_shards
 from coordq.work.shards.permits import claim_permitted, grant_permits
 from tests.work.shard_client import ShardClient, claim_request
 
@@ -30,10 +30,9 @@ class ShardedNamespace:
     def deliver(self) -> None:
         """Pass on all entries, also those that they cause."""
         while pairs := [
-            (shard.shard, int(target))
+            (shard.shard, target)
             for shard in self.shards
-            for target in shard.execute("SMEMBERS", shard.key("outboxes"))
-            if target in {b"%d" % number for number in range(SHARDS)}
+            for target in read_shards(shard.execute("SMEMBERS", shard.key("outboxes")), SHARDS)
         ]:
             for pair in pairs:
                 run_operation(self.client.engine, flush_outbox(*pair))

@@ -128,3 +128,12 @@ def test_a_child_on_another_shard_is_cancelled_with_its_parent(shards: ShardedNa
     assert shards.state(child) == "cancelled"
     with pytest.raises(TaskCancelled):
         create(shards, slow_parent, late_child)
+
+
+def test_a_cancel_reaches_other_shards_without_a_worker(shards: ShardedNamespace) -> None:
+    """Or the child would start as soon as there is one."""
+    (parent,) = start(shards, 1)
+    create(shards, parent, child := announce(shards, parent))
+    shards.client.tasks.cancel(parent.id)
+
+    assert shards[child].state(child) == "cancelled"
