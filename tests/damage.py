@@ -65,3 +65,13 @@ def stored_values(redis: Any, key: bytes) -> Iterator[StoredValue]:
                 flat = tuple(word for pair in fields.items() for word in pair)
                 for at in range(1, len(flat), 2):
                     yield StoredValue(key, flat[at], ("XADD", key, "*", *flat[:at]), flat[at + 1 :])
+
+
+def stored_members(redis: Any, key: bytes) -> Iterator[StoredValue]:
+    """The first members of a set or sorted set. The damaged one is stored beside the real one."""
+    match redis.type(key):
+        case b"set":
+            yield StoredValue(key, min(redis.smembers(key)), ("SADD", key))
+        case b"zset":
+            for text, score in redis.zrange(key, 0, 3, withscores=True):
+                yield StoredValue(key, text, ("ZADD", key, score))

@@ -64,13 +64,21 @@ local function keep_settings(numbers)
   for at = 1, #own do numbers[at] = tonumber(kept[at] or own[at]) end
 end
 
+-- Whether settings are within the bounds of ConsumerGroup. A damaged version must not make the whole group unreadable.
+local function is_valid(line)
+  local DAY_MS, one = 86400000, parse_group_settings(line)
+  return one and one.visibility <= DAY_MS and one.deliveries <= 1000 and one.abandon <= 3650 * DAY_MS
+    and string.find(line .. ' ', '^%d+ %d+ [01] [01] %d+ [01] [%w _.*-]*$')
+    and not string.find(line, ' ' .. string.rep('%S', 201))
+end
+
 -- Returns the settings that suit all versions, and whether they include events.
 local function merge(texts)
   local numbers, patterns, seen = { 0, 0, 0, 0, 0, 0 }, {}, {}
   table.sort(texts)
   for _, text in ipairs(texts) do
     local line, at = string.match(text, '^[^\n]*'), 0
-    for word in string.gmatch(parse_group_settings(line) and line or '', '[^ ]+') do
+    for word in string.gmatch(is_valid(line) and line or '', '[^ ]+') do
       at = at + 1
       if at <= #numbers then
         if at == #numbers or has_listeners(text) then numbers[at] = math.max(numbers[at], tonumber(word) or 0) end

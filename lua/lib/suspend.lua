@@ -204,7 +204,8 @@ local function make_waits()
   function waits.task_ended(task)
     local key = KEYS[1] .. 'checkpoint:' .. task.id
     if task.state ~= 'p' or redis.call('HEXISTS', key, 'open') == 0 then return end
-    if redis.call('HINCRBY', key, 'open', -1) > 0 then return end
+    -- a damaged count resumes it: it looks at the tasks itself, and waits again for the rest
+    if (tonumber(redis.pcall('HINCRBY', key, 'open', -1)) or 0) > 0 then return end
     redis.call('HDEL', key, 'open')
     waits.resume(task, waits.get(task), NOTHING_CAME)
   end

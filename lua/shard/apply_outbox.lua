@@ -110,6 +110,7 @@ local numbers, problems, number = KEYS[1] .. 'outbox-numbers', {}, '0'
 -- first, as Redis allows it at maxmemory: work that was accepted goes on when Redis is full
 redis.call('PERSIST', numbers)
 local last = tonumber(redis.call('HGET', numbers, ARGV[1]) or 0) or 0
+last = last < 2 * now_us and last or 0
 for at = 2, #ARGV do
   number = string.match(ARGV[at], '%d+')
   if tonumber(number) > last then

@@ -10,10 +10,11 @@ Returns  {entry, ...}  at most 50, see lib/outbox. Call it until there are none:
 ]]
 local PAGE, key = 50, KEYS[1] .. 'outbox:' .. ARGV[1]
 redis.call('ZREMRANGEBYSCORE', key, '-inf', ARGV[2])
--- what has no number cannot be acknowledged, and would hold up all the others
-local page, entries = redis.call('ZRANGE', key, 0, PAGE - 1), {}
-for _, text in ipairs(page) do
-  if string.find(text, '^%["%d+",') then entries[#entries + 1] = text else redis.call('ZREM', key, text) end
+-- an entry with a wrong number would hold up all the others, or make them look applied
+local page, entries = redis.call('ZRANGE', key, 0, PAGE - 1, 'WITHSCORES'), {}
+for at = 1, #page, 2 do
+  local is_valid = tonumber(string.match(page[at], '^%["(%d+)",') or '') == tonumber(page[at + 1])
+  if is_valid then entries[#entries + 1] = page[at] else redis.call('ZREM', key, page[at]) end
 end
 if #page == 0 then
   redis.call('SREM', KEYS[1] .. 'outboxes', ARGV[1])

@@ -33,8 +33,10 @@ from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.claim import ClaimRequest, claim
 from coordq.work.finish import TaskOutcome, finish
-from tests.damage import StoredValue, damaged, stored_values
+from tests import linked_data
+from tests.damage import StoredValue, damaged, stored_members, stored_values
 from tests.waiting import wait_until
+from tests.work.shards.sharded_namespace import SHARDS, ShardedNamespace
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -187,6 +189,26 @@ def origin_of(error: BaseException) -> str:
     return " > ".join(f"{one.filename.rpartition('/coordq/')[2]}:{one.lineno}" for one in ours)
 
 
+def find_faults(
+    redis: Any, readers: dict[str, Callable[[], object]], commands: list[tuple[Any, ...]]
+) -> str:
+    """Does each damage to a copy of database 1, and runs the readers that touch its key."""
+    faults: dict[str, str] = {}
+    restore = partial(redis.eval, COPY_DATABASE, 0, 1, 0)
+    restore()
+    touched = {name: commands_of(redis, reader) for name, reader in readers.items()}
+    for damage in commands:
+        restore()
+        redis.execute_command(*damage)
+        for name in (name for name in readers if damage[1] + b'"' in touched[name]):
+            try:
+                readers[name]()
+            except Exception as error:  # noqa: BLE001 - all are reported together
+                words = " ".join(repr(word).rpartition("}:")[2][:60] for word in damage)
+                faults.setdefault(origin_of(error), f"{name}: {error!r:.80} after {words}")
+    return "\n".join(f"{origin}\n    {fault}" for origin, fault in faults.items())
+
+
 @pytest.mark.timeout(600 * ROUNDS)
 def test_every_reader_survives_every_damaged_value(
     new_server: Any, new_worker: Any, new_supervisor: Any, namespace: str
@@ -194,7 +216,6 @@ def test_every_reader_survives_every_damaged_value(
     """One record that a reader cannot digest would blind or stop everybody."""
     url = new_server().url
     redis: Any = Redis.from_url(url, protocol=2)
-    faults: dict[str, str] = {}
     with redis, connect(url, namespace=namespace) as client:
         fleet = [new_worker(url, processes=1, lease_s=600), new_supervisor(url)]
         singles = store_work(client) + store_agents(client)
@@ -215,16 +236,29 @@ def test_every_reader_survives_every_damaged_value(
         readers["lead"] = lambda: asyncio.run(lead(url, namespace))
         restore()
         keys = [key for key in sorted(redis.keys()) if not NOT_RECORDS.search(key)]
-        touched = {name: commands_of(redis, reader) for name, reader in readers.items()}
-        for damage in damages(redis, keys):
-            restore()
-            redis.execute_command(*damage)
-            for name in (name for name in readers if damage[1] + b'"' in touched[name]):
-                try:
-                    readers[name]()
-                except Exception as error:  # noqa: BLE001 - all are reported together
-                    words = " ".join(f"{word!r:.60}" for word in damage).replace(namespace, "")
-                    faults.setdefault(origin_of(error), f"{name}: {error!r:.80} after {words}")
+        faults = find_faults(redis, readers, damages(redis, keys))
 
     assert len(keys) > 50
-    assert not faults, "\n".join(f"{origin}\n    {fault}" for origin, fault in faults.items())
+    assert not faults, faults
+
+
+@pytest.mark.timeout(600 * ROUNDS)
+def test_every_reader_survives_damaged_links(new_server: Any, namespace: str) -> None:
+    """What links tasks, shards and listeners is short-lived, so it is stored step by step."""
+    server = new_server()
+    redis: Any = Redis.from_url(server.url, protocol=2)
+    with redis, connect(f"{server.url}?shards={SHARDS}", namespace=namespace) as client:
+        readers = linked_data.store(ShardedNamespace(client))
+        redis.eval(COPY_DATABASE, 0, 0, 1)
+        stored = {kind: sorted(redis.keys(f"*}}:{kind}")) for kind in linked_data.KINDS}
+        keys = [key for found in stored.values() for key in found[: 2 * ROUNDS]]
+        members = [
+            (*value.before, damaged(value.text, random_for(value, number)))
+            for key in keys
+            for value in stored_members(redis, key)
+            for number in range(ROUNDS)
+        ]
+        faults = find_faults(redis, readers, damages(redis, keys) + members)
+
+    assert not faults, faults
+    assert [kind for kind, found in stored.items() if not found] == []
