@@ -1,19 +1,24 @@
-"""Recognises what a handler sends again when it runs again."""
+"""Hashes that are the same in every process: for repeated messages, and for versions."""
 
 from __future__ import annotations
 
 import json
-from hashlib import blake2b
+from hashlib import blake2b, sha256
 from typing import Final
 
 _encode: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
+
+
+def short_hash(data: bytes) -> str:
+    """Twelve hexadecimal digits that identify `data` in a name or a key."""
+    return sha256(data).hexdigest()[:12]
 
 
 def digest(*values: object) -> str:
     """A hash of JSON values; the order of keys does not matter.
 
     A sender includes the hash of its previous message. So a second run repeats the first one up to
-    the first difference, and all that follows is new: the rest of a new sentence has no holes.
+    the first difference, and all later messages are new, also if the first run sent the same.
     """
     try:
         text = _encode(values)

@@ -53,18 +53,23 @@ def _warn_once(message: str) -> None:
     _log.warning("%s", message)
 
 
+def read_int(text: bytes | str | int, low: int = -NUMBER_MAX, high: int = NUMBER_MAX) -> int:
+    """Reads a whole number. Raises ValueError unless it is between `low` and `high`."""
+    number = int(text)
+    if not low <= number <= high:
+        raise ValueError(f"{text!r:.40} is not a number from {low} to {high}")
+    return number
+
+
 def read_ms(text: bytes | str | int) -> int:
-    """Reads a time or duration in milliseconds. Raises ValueError when it is absurd."""
-    ms = int(text)
-    if not 0 <= ms <= TIME_MAX_MS:
-        raise ValueError(f"{text!r:.40} is not a time in milliseconds")
-    return ms
+    """Reads a time or duration in milliseconds. Raises ValueError when it is out of range."""
+    return read_int(text, 0, TIME_MAX_MS)
 
 
 def count_or_zero(text: bytes | str | int | None) -> int:
-    """Reads a counter or a time that is only shown; 0 when it is missing or absurd."""
+    """Reads a counter or a time that is only shown; 0 when it is missing or out of range."""
     try:
-        return read_ms(text or 0)
+        return read_int(text or 0, 0, TIME_MAX_MS)
     except ValueError:
         return 0
 

@@ -20,7 +20,7 @@ from typing import Any, Self
 
 import redis
 
-from coordq.engine.redis_binary import OLDEST_ON_PATH, bundled_binary, on_path
+from coordq.engine.redis_binary import OLDEST_ON_PATH, bundled_binary, on_path, version_of
 from tests.waiting import wait_until
 
 HOST = "127.0.0.1"
@@ -50,15 +50,6 @@ def binary_on_path(name: str = "redis-server") -> Path | None:
 def any_binary() -> Path | None:
     """The server on PATH if there is one, else the bundled one."""
     return binary_on_path("redis-server") or binary_on_path("valkey-server") or bundled_binary()
-
-
-def version_of(binary: Path) -> tuple[int, ...]:
-    """What `redis-server --version` says, as (major, minor, patch)."""
-    output = subprocess.run(
-        [binary, "--version"], capture_output=True, text=True, check=True
-    ).stdout
-    digits = output.split("v=", 1)[1].split()[0]
-    return tuple(int(part) for part in digits.split(".")[:3])
 
 
 def free_port() -> int:

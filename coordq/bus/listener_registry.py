@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal, NamedTuple
 
 from coordq.bus.consumer_group import ConsumerGroup
+from coordq.content_hash import short_hash
 from coordq.engine.call import Call
 from coordq.json_fields import read_json
 from coordq.stored_data import READ_ERRORS
@@ -38,7 +38,7 @@ class GroupVersion(NamedTuple):
 def group_version(group: ConsumerGroup, listeners: Sequence[RegisteredListener]) -> GroupVersion:
     """The version of a group that has these settings and listeners."""
     text = f"{group.text()}\n{json.dumps(listeners, separators=(',', ':'))}"
-    return GroupVersion(group.name, hashlib.sha256(text.encode()).hexdigest()[:12], text)
+    return GroupVersion(group.name, short_hash(text.encode()), text)
 
 
 def register_listeners(
@@ -56,7 +56,7 @@ def register_subscription(
     named: Sequence[int] = (),
 ) -> Call[int]:
     """Like `register_listeners`, for a subscription. named: its `explicit_settings`."""
-    version = hashlib.sha256(" ".join(group.patterns).encode()).hexdigest()[:12]
+    version = short_hash(" ".join(group.patterns).encode())
     args: tuple[str | int, ...] = (action, consumer, group.name, version, group.text(), *named)
     return Call("bus/register_listeners", shard, args, int)
 

@@ -49,7 +49,7 @@ def find_binary(*, at_least: Version = OLDEST) -> RedisBinary:
     rejected: list[str] = []
     for path, source in _candidates():
         try:
-            version = _version_of(path)
+            version = version_of(path)
         except _Unusable as error:
             rejected.append(f"{path} {error}")
             continue
@@ -107,7 +107,8 @@ class _Unusable(Exception):
     """The reason why a program cannot be used, to follow its path in a sentence."""
 
 
-def _version_of(path: Path) -> Version:
+def version_of(path: Path) -> Version:
+    """The version of a server program. Raises _Unusable if it is none, or does not run."""
     try:
         stat = path.stat()
     except OSError as error:

@@ -15,7 +15,7 @@ from coordq.engine.call import Argument, Call
 from coordq.fleet.agents.stats import whole_or_zero
 from coordq.json_fields import JSONFields, parse_object, read_json
 from coordq.phi_accrual import DEFAULT_BEAT_MS
-from coordq.stored_data import READ_ERRORS, check_shape
+from coordq.stored_data import READ_ERRORS, check_shape, read_int
 
 LEASE_BEATS: Final = 5
 STATE_FIELD: Final = "*detector_state"
@@ -123,7 +123,7 @@ def read_member(name: str, text: bytes) -> Member | None:
         facts = read_json(text)
         penalty = check_shape(float(facts.pop("penalty", 0)), float)
         zone, health = str(facts.pop("zone")), WorkerHealth(facts.pop("health"))
-        numbers = {key: check_shape(int(facts[key]), int) for key in _WHOLE_FIELDS}
+        numbers = {key: read_int(facts[key]) for key in _WHOLE_FIELDS}
         return Member(name=name, zone=zone, health=health, penalty=penalty, **numbers)
     except READ_ERRORS:
         return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import traceback
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,7 +12,7 @@ from coordq import settings
 from coordq.errors import CoordqError
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import json_text
-from coordq.terminal import continued_lines
+from coordq.terminal import continued_lines, traceback_lines
 
 INTERRUPTED = 130
 
@@ -38,7 +37,7 @@ def report(error: Exception, *, as_json: bool) -> int:
     if settings.get("DEBUG") and not isinstance(
         error, click.ClickException | click.Abort | PartialFailure
     ):
-        print_text(*continued_lines("".join(traceback.format_exception(error))), err=True)
+        print_text(*traceback_lines(error), err=True)
     match error:
         case PartialFailure():
             return error.exit_code

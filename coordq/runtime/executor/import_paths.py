@@ -8,7 +8,6 @@ a *private package* that is named after its folder.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import re
 import sys
@@ -17,6 +16,8 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec, spec_from_file_location
 from pathlib import Path
 from typing import Final
+
+from coordq.content_hash import short_hash
 
 APP: Final = "_coordq_app_"
 """The prefix of the names of private packages; a digest of the folder's path follows."""
@@ -75,7 +76,7 @@ def module_name(file: Path, root: Path | None) -> str:
         needs_package = file.parent == root and _has_relative_imports(root)
         if parts and not needs_package and _folder_of(parts[0]) == root:
             return ".".join(parts)
-    package = APP + hashlib.sha256(os.fsencode(file.parent)).hexdigest()[:12]
+    package = APP + short_hash(os.fsencode(file.parent))
     if (entry := str(file.parent / package)) not in sys.path:
         sys.path.append(entry)
     return ".".join((package, *last))

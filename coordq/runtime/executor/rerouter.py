@@ -8,7 +8,6 @@ that could not read it. It becomes a dead letter when no other version is left.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import logging
 import math
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq import clock
+from coordq.content_hash import short_hash
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.runtime.executor import outcomes
 from coordq.work.explain_task import can_claim
@@ -122,13 +122,13 @@ def code_version(agents: Iterable[Agent], queues: Iterable[str]) -> str:
         for agent in agents
         for name, one in agent.handlers.items()
     ]
-    return _hash(repr((sorted(queues), sorted(parts))).encode())
+    return short_hash(repr((sorted(queues), sorted(parts))).encode())
 
 
 def listener_route(one: Listener) -> str:
     """A hash that is the same for listeners that take the same messages and read them alike."""
     schema = _hash_of(one.signature.schema, {})
-    return _hash(repr((one.name, one.kind, sorted(one.patterns), schema)).encode())
+    return short_hash(repr((one.name, one.kind, sorted(one.patterns), schema)).encode())
 
 
 def _hash_of(part: Any, seen: dict[int, str]) -> str:
@@ -141,7 +141,7 @@ def _hash_of(part: Any, seen: dict[int, str]) -> str:
             items = [f"{key}={_hash_of(part[key], seen)}" for key in part if key not in skipped]
             if part.get("type") == "tuple":  # the only list whose order has a meaning
                 items.append(repr([_hash_of(one, seen) for one in part.get("items_schema", ())]))
-            seen[id(part)] = _hash(repr(sorted(items)).encode())
+            seen[id(part)] = short_hash(repr(sorted(items)).encode())
         return seen[id(part)]
     if isinstance(part, list | tuple | set | frozenset):
         return " ".join(sorted(_hash_of(inner, seen) for inner in part))
@@ -154,10 +154,6 @@ def _hash_of(part: Any, seen: dict[int, str]) -> str:
 @cache
 def _hash_of_file(path: str | None) -> str:
     try:
-        return _hash(Path(path).read_bytes()) if path else ""
+        return short_hash(Path(path).read_bytes()) if path else ""
     except OSError:
         return ""
-
-
-def _hash(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:12]

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Final
 from coordq.errors import UnrecognizedData
 from coordq.ids import created_ms
 from coordq.json_fields import JSONFields, read_json
-from coordq.stored_data import READ_ERRORS, check_shape, read_ms
+from coordq.stored_data import READ_ERRORS, check_shape, read_int, read_ms
 from coordq.work.flow.builtin_names import EXPAND
 from coordq.work.task import BY_LETTER, TaskState
 
@@ -198,16 +198,10 @@ def _null_times(values: dict[str, Any]) -> dict[str, Any]:
     return {name: one or None if name.endswith("_ms") else one for name, one in values.items()}
 
 
-def _count(texts: Mapping[str, bytes], name: str) -> int:
-    """A whole number of the flow's hash. Raises ValueError when it is absurd."""
-    count: int = check_shape(int(texts.get(name, 0)), int)
-    return count
-
-
 def _count_succeeded(texts: Mapping[str, bytes]) -> int:
     """Steps that ended in no other way. Redis does not count them, since they are the most."""
-    ended = _count(texts, "total") - _count(texts, "left")
-    return ended - sum(_count(texts, how) for how in ("failed", "cancelled", "skipped"))
+    ended = read_int(texts.get("total", 0)) - read_int(texts.get("left", 0))
+    return ended - sum(read_int(texts.get(how, 0)) for how in ("failed", "cancelled", "skipped"))
 
 
 def _read_blocker(texts: Mapping[str, bytes]) -> str | None:
@@ -229,17 +223,17 @@ def read_flow(flow_id: str, fields: Mapping[bytes, bytes]) -> FlowView:
             started_ms=read_ms(texts.get("started", 0)),
             ended_ms=read_ms(texts.get("ended", 0)),
             progressed_ms=read_ms(texts.get("moved", 0)),
-            ttl_s=_count(texts, "ttl_s"),
+            ttl_s=read_int(texts.get("ttl_s", 0)),
             about=check_shape(read_json(texts.get("about") or b"{}"), dict),
             outcome=texts.get("state" if "ended" in texts else "outcome", b"").decode() or None,
             stuck_reason=_read_blocker(texts),
-            total=_count(texts, "total"),
-            left=_count(texts, "left"),
+            total=read_int(texts.get("total", 0)),
+            left=read_int(texts.get("left", 0)),
             succeeded=_count_succeeded(texts),
-            failed=_count(texts, "failed"),
-            handled=_count(texts, "handled"),
-            cancelled=_count(texts, "cancelled"),
-            skipped=_count(texts, "skipped"),
+            failed=read_int(texts.get("failed", 0)),
+            handled=read_int(texts.get("handled", 0)),
+            cancelled=read_int(texts.get("cancelled", 0)),
+            skipped=read_int(texts.get("skipped", 0)),
         )
     except READ_ERRORS as error:
         raise UnrecognizedData(
