@@ -1,4 +1,4 @@
-"""Keeps a handler that waits from holding what the awaited work needs.
+"""Prevents deadlocks: a handler that waits frees its slot, and may not block on a task.
 
 A handler that waits for room, for an answer or for a result tells its worker, which uses the slot
 for other work meanwhile; a sync handler also makes room for one more thread. A task still counts
@@ -21,13 +21,13 @@ served_namespaces: Final[set[str]] = set()
 blocking_call_hook: Final[ContextVar[Callable[[], AbstractContextManager[None]]]] = ContextVar(
     "blocking_call_hook", default=nullcontext
 )
-"""Is entered while a thread waits in a blocking command of Redis."""
+"""Makes the context manager around a blocking Redis call; the thread pool grows meanwhile."""
 current_claims: Final[ContextVar[Sequence[Any]]] = ContextVar("coordq_claims", default=())
 """The claim whose handler runs in this context; several in a batch."""
 WaitObserver = Callable[[Any, int, str], object]
 """Takes a claim, 1 when a wait begins or -1 when it ends, and the queue of `waiting`."""
 wait_observer: Final[ContextVar[WaitObserver | None]] = ContextVar("wait_observer", default=None)
-"""Is called in the thread that waits."""
+"""Tells the worker of a wait. It is called in the thread that waits."""
 
 
 def current_message_claim() -> Any:
@@ -58,7 +58,7 @@ def report_wait(change: int, queue: str) -> None:
 
 @contextmanager
 def waiting(queue: str = "") -> Iterator[None]:
-    """Frees the slot of the current handler meanwhile. queue: it waits for room in this one.
+    """Frees the current handler's slot inside the block. queue: the full one that it waits for.
 
     The handler goes on at once afterwards, also if all slots are taken: their handlers may need a
     lock that it holds.

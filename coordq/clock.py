@@ -8,7 +8,7 @@ from typing import Final
 monotonic: Final = time.monotonic
 """Seconds on a clock that never steps, for waiting and measuring."""
 SKEW_MAX_MS: Final = 250
-"""A clock that differs from Redis's by no more is taken as right."""
+"""The local clock is used as it is if it differs from Redis's by at most this."""
 
 _monotonic_offset_ms: int | None = None
 """Redis's time minus the monotonic one; None while this machine's clock is right."""
@@ -28,9 +28,9 @@ def redis_now_ms() -> int:
 
 
 def sync_with_redis(redis_ms: int, *, asked_ms: int) -> bool:
-    """Note the time that Redis has just answered; true if `redis_now_ms` steps back because of it.
+    """Set `redis_now_ms` by a time that Redis has just sent. Returns whether it jumped back.
 
-    asked_ms: `now_ms` before the question.
+    asked_ms: `now_ms` before the request.
     """
     global _monotonic_offset_ms  # noqa: PLW0603 - the clock is process-wide state
     before_ms = redis_now_ms()

@@ -1,4 +1,4 @@
-"""What all configuration files have in common: `${NAME}`, unknown keys and durations."""
+"""Helpers for values that `file_reader.py` has parsed: `${NAME}`, unknown keys and durations."""
 
 from __future__ import annotations
 

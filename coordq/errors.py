@@ -337,7 +337,7 @@ class AskFailed(CoordqError):
 
 
 class AnswerRestarted(AskFailed):
-    """Another attempt gave another answer. Replace the parts so far. Facts: parts, error, by."""
+    """A retry gave a different answer. Use its `parts` instead. Facts: parts, error, by."""
 
 
 class QuestionCycle(AskFailed):

@@ -1,4 +1,4 @@
-"""Reads files that anybody may have written, in bounded time and memory.
+"""Reads and parses untrusted JSON, YAML and TOML files, in bounded time and memory.
 
 No other module imports a parser of YAML or TOML. YAML is restricted to what JSON can express:
 aliases and tags are errors; dates, `on`, `yes` and `no` are text. Numbers are those of YAML 1.2,

@@ -8,7 +8,7 @@ from coordq.errors import HopLimitExceeded
 
 MAX_HOPS: Final = 100
 VIA_MAX: Final = 200
-"""Characters, as for every text of an envelope."""
+"""The maximum length of `Message.via`, as of other texts in an envelope."""
 
 
 def channels_passed(message: Any) -> list[str]:

@@ -11,7 +11,7 @@ from functools import cache
 from typing import Any, ClassVar, Final
 
 READ_DEPTH_MAX: Final = 300
-"""Deeper than coordq writes JSON, and flat enough for the recursive code that handles it next."""
+"""The deepest nesting that is read: more than coordq writes, and safe for recursive code."""
 _DIGITS_AS_0: Final = bytes.maketrans(b"123456789", b"000000000")
 _MAY_NEED_SANITIZING: Final = re.compile(rb"00{19}|0[eE]|NaN|Infinity|\\u[dD]|\xed|\x00")
 

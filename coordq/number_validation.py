@@ -8,7 +8,7 @@ from typing import Final, TypeGuard
 from coordq.errors import InvalidOption
 
 DIGITS_MAX: Final = 4300
-"""Of an integer: Python reads no longer ones from JSON."""
+"""The most digits that an integer may have: Python reads no longer ones from JSON."""
 
 
 def has_long_number(text: bytes) -> bool:

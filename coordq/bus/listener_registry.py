@@ -44,7 +44,7 @@ def group_version(group: ConsumerGroup, listeners: Sequence[RegisteredListener])
 def register_listeners(
     shard: int, worker: str, version: GroupVersion, action: Literal["join", "renew", "leave"]
 ) -> Call[int]:
-    """Make a worker a member of a group, keep it one, or end that. Every shard needs the call."""
+    """Start, renew or end a worker's membership of a group. Every shard needs the call."""
     return Call("bus/register_listeners", shard, (action, worker, *version), int)
 
 

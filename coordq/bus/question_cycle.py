@@ -10,7 +10,7 @@ from coordq.engine.call import Argument, Call
 
 
 class HeldResource(NamedTuple):
-    """Something that a running listener has, and that a question may need."""
+    """A resource that a running listener holds, and that another question may have to wait for."""
 
     name: str
     """The id of the question that it answers, `turn_resource`, `order_resource`, or the channel of

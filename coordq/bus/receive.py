@@ -16,7 +16,7 @@ BATCH_MAX: Final = 500
 EVENTS: Final = "e"
 """The place of events of coordq, which are in the event stream of the shard."""
 SUSPECT: Final = "s"
-"""A message that was held in crashes runs alone, so that the next crash is its own."""
+"""A message that crashed processes have held. It runs alone, to show whether it is the cause."""
 CRASHED: Final = "c"
 """A suspect whose process has crashed while it ran alone."""
 TRACEBACK_SEPARATOR: Final = "\x1f"
@@ -88,7 +88,7 @@ class Settlement:
     delay_ms: int = 0
     """For n: time until the redelivery."""
     reason: str = ""
-    """For d, and for n after the last delivery: the reason of the dead letter. For p: where to."""
+    """For d, and for n after the last delivery: the reason of the dead letter. For p: the route."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,7 @@ class GroupMember:
         self._joined: set[int] = set()
 
     def join(self) -> Operation[None]:
-        """Creates the group, or changes what the subscription names."""
+        """Creates the group, or applies the patterns and settings given to `subscribe`."""
         asked = self._asked
         if self._adds_patterns:
             for shard in range(self.shards):
@@ -78,7 +78,7 @@ class GroupMember:
                 yield register_subscription(shard, self.consumer, self._asked, "renew")
 
     def leave(self) -> Operation[None]:
-        """Gives back all that the consumer holds, also after a lost reply. Its own group ends."""
+        """Gives back all held messages, also after a lost reply. Deletes an ephemeral group."""
         owned, self._owns_group = self._owns_group, False
         self._joined.clear()
         for shard in range(self.shards):

@@ -37,7 +37,7 @@ PREFETCH_MAX: Final = 500
 PREFETCH_S: Final = 0.1
 """For so long a message may wait in the buffer: Redis adds this to its visibility timeout."""
 GAP: Final = "ebus.gap"
-"""The place of the message that says that events were missed. Redis does not hold it."""
+"""The stream name of the notice that events were missed. Redis does not store that notice."""
 REDELIVERY_S: Final = 1.0
 REDELIVERY_MAX_S: Final = 60.0
 EVENTS_EVERY_S: Final = 0.25
@@ -237,7 +237,7 @@ class PrefetchBuffer:
         return HEARTBEAT_S
 
     def maintain(self) -> Operation[None]:
-        """Does what is due also while the handler is busy."""
+        """Sends heartbeats and gives back unused messages, also while the handler is busy."""
         yield from self._maintain_messages()
         if monotonic() - self._heartbeat_s >= HEARTBEAT_S:
             self._heartbeat_s = monotonic()

@@ -129,7 +129,7 @@ def dead(root: str) -> str:
 
 
 def delivery_log(root: str) -> str:
-    """Who got the newest messages and who gave them up: STRING, expires."""
+    """The groups that the newest messages went to, and those that dropped them: STRING, expires."""
     return f"{root}bus:delivery-log"
 
 

@@ -204,7 +204,7 @@ def signal_value(root: str, name: str, number: str) -> str:
 
 
 def answer_nonce(root: str, nonce: str) -> str:
-    """An approval or signal that was handled, after its kind and task or name: STRING, expires."""
+    """An approval or signal that was handled, so that a repeat is ignored: STRING, expires."""
     return f"{root}answer-nonce:{nonce}"
 
 
@@ -319,7 +319,7 @@ def limit_remote(root: str, slot: str) -> str:
 
 
 def limit_invited(root: str, slot: str) -> str:
-    """Tasks whose turn it is at a limit of several shards: ZSET, expires."""
+    """Tasks for which a limit of several shards has reserved room: ZSET, expires."""
     return f"{root}limit-invited:{slot}"
 
 
@@ -334,7 +334,7 @@ def holders_checked(root: str, task_id: str) -> str:
 
 
 def permit(root: str, task_id: str) -> str:
-    """What a task of another shard holds of its limits: STRING; shard 0 only."""
+    """The permission for a limited task of another shard to start: STRING; shard 0 only."""
     return f"{root}permit:{task_id}"
 
 
@@ -354,7 +354,7 @@ def remote_waits(root: str, task_id: str) -> str:
 
 
 def probed(root: str, visit: str) -> str:
-    """A search for cycles across shards has been at a task: STRING, expires."""
+    """Marks a task as visited by a search for cycles across shards: STRING, expires."""
     return f"{root}probed:{visit}"
 
 

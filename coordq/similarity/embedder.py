@@ -59,7 +59,7 @@ class CallableEmbedder:
 def choose(embedder: Embedding = None) -> Embedder:
     """Find an embedder by name, object or function; None for `lexical`.
 
-    Raises InvalidSetting for an unknown name, or one whose extra or model cannot be had.
+    Raises InvalidSetting for an unknown name, or one whose extra or model cannot be loaded.
     """
     if embedder is None or embedder == LexicalEmbedder.name:
         return LexicalEmbedder()

@@ -1,5 +1,5 @@
 --[[
-bus/register_listeners: records what a worker asks of a consumer group, and gives the group what all its workers ask.
+bus/register_listeners: records a member of a consumer group, and merges the patterns and settings of all members.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -1,5 +1,5 @@
 --[[
-bus/renew_listeners: renews a worker's membership in all its groups that have one version only, as nearly always.
+bus/renew_listeners: renews a worker's membership in all its groups that have only one version.
 
 KEYS[1]  root      prefix of every key of the shard
 

@@ -14,7 +14,7 @@ soon as it is not needed; c it was cancelled with the task that spawned it; e it
 released what it needed: others may still read its outcome, but it cannot be requeued.
 
 `review(id)` notes that something has changed for a task. `propagate_completions()` does the rest, when no caller has
-records in its hands any more: WORK_MAX tasks in a call, and the due member s<id> continues.
+unsaved records any more: WORK_MAX tasks in a call, and the due member s<id> continues.
 
 A task of another shard is listed in the same keys, on both shards; entries of lib/outbox keep them in step.
 ]]

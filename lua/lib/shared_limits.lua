@@ -7,7 +7,7 @@ it to shard/grant_permits, and the verdict to shard/claim_permitted. So limits a
 start the task. Everything else goes through lib/outbox; see `handlers`.
 
 A refused task waits on its own shard, and those behind it wait without asking. Shard 0 so knows the first tasks of
-each shard. When there is room it invites the best of all, and keeps their places for a second. Nothing that is lost
+each shard. When there is room it invites the first by rank: it reserves their places for a second. Nothing that is lost
 blocks a limit: waiting tasks ask again, and shard 0 checks back on each permit that holds slots (due member g<id>).
 
   On shard 0

@@ -34,7 +34,7 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
     ) -> int:
         """Makes dead letters ready again. Returns their number.
 
-        A step of a flow runs by itself; a logged warning says that `flows.retry` does the rest.
+        A step continues its failed flow. A warning is logged if a flow does not go on at once.
         Selects by ids, by queue and task name, or takes `everything`; at most `limit`.
         Raises InvalidOption without any selection.
         """
@@ -54,9 +54,9 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
     ) -> int:
         """Deletes dead letters. Returns their number.
 
-        One that an unfinished flow or task needs is kept until it is no longer needed. `on_kept` is
+        A dead letter is kept for as long as an unfinished flow or task needs it. `on_kept` is
         called with its id and what needs it; by default a warning is logged. One that only a retry
-        of an ended flow or task would need leaves the list now, and its record goes with these.
+        of an ended flow or task would need leaves the list now, and is deleted with them.
 
         Selects by ids, by queue, task name and age in seconds, or takes `everything`; at most
         `limit`. Raises InvalidOption without any selection.

@@ -78,7 +78,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
         return await self._run(schedules.pause(self._shards, name, paused=True))
 
     async def resume(self, name: str) -> ScheduleView:
-        """Goes on, also with runs that were due before the pause, but not those during it."""
+        """Resumes a schedule. Runs that were due before the pause stay due; later ones do not."""
         return await self._run(schedules.pause(self._shards, name, paused=False))
 
     async def trigger(self, name: str) -> AsyncTaskHandle[Any]:

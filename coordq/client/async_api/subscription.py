@@ -33,7 +33,7 @@ from coordq.errors import CoordqError
 from coordq.number_validation import whole
 
 REPLY_S: Final = 1.0
-"""For so long after its timeout `receive` waits for a reply, so that 0 finds a message too."""
+"""Extra seconds that `receive` waits for Redis, so that timeout=0 can return a message."""
 
 
 class AsyncSubscription(AsyncAPIBase):
@@ -179,7 +179,7 @@ class AsyncSubscription(AsyncAPIBase):
             self._woken.set()
 
     async def _maintain(self) -> bool:
-        """Does what is due also while the handler is busy. Returns False when closed."""
+        """Sends heartbeats and gives back unused messages. Returns False when closed."""
         async with self._lock:
             if not self._closed:
                 self._has_prefetched.clear()

@@ -35,7 +35,7 @@ from coordq.number_validation import whole
 CLEANUP_PAGES_MAX: Final = 50
 """Pages that are cleaned up at once; the leading supervisor does the rest."""
 NAMED_MAX: Final = 10
-"""Groups that the text of an error names."""
+"""How many groups an error message lists at most."""
 
 
 def add_group(shards: int, group: ConsumerGroup, *, only_new: bool = False) -> Operation[None]:
@@ -129,7 +129,9 @@ def group(shards: int, name: str) -> Operation[GroupView]:
 def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
     """Reads what became of a message. Raises InvalidMessage, MessageNotFound."""
     if not isinstance(message_id, str) or not is_id(message_id):
-        raise InvalidMessage(f"{message_id!r:.60} is no id: give the id that `publish` returned.")
+        raise InvalidMessage(
+            f"{message_id!r:.60} is not an id: give the id that `publish` returned."
+        )
     for offset in range(shards):  # an id that the publisher chose may name another shard
         shard = (shard_of(message_id) + offset) % shards
         lines = yield from _read_delivery_log(shard, message_id)
@@ -147,7 +149,7 @@ def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
 
 
 def _read_delivery_log(shard: int, message_id: str) -> Operation[list[DeliveryLogLine]]:
-    """Reads all lines about a message, the newest first; none if its publication is forgotten."""
+    """Reads all lines about a message, the newest first; none if the first one has expired."""
     cursor, lines = "+", list[DeliveryLogLine]()
     while cursor:
         cursor, page = yield search_delivery_log(shard, message_id, cursor)

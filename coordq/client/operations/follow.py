@@ -24,7 +24,7 @@ TASKS_PER_CALL: Final = 100
 
 @dataclass(frozen=True, slots=True)
 class FollowKind(Generic[T]):
-    """Tasks or flows."""
+    """How to read and compare the snapshots of tasks, or those of flows."""
 
     read: Callable[[str, Sequence[str]], Operation[dict[str, T | CoordqError]]]
     """Takes a namespace and ids. Returns for each id a snapshot, or the error of reading it."""

@@ -232,7 +232,7 @@ def read_logs(namespace: str, task_id: str) -> Operation[list[str]]:
 
 
 def cancel(namespace: str, shards: int, task_id: str, reason: str) -> Operation[Cancellation]:
-    """Cancels a task and its descendants. Workers and the leader do what this leaves undone."""
+    """Cancels a task and its descendants. If this stops early, workers or the leader go on."""
     first: tuple[Cancellation, bool] = yield cancel_first_page(task_id, reason=reason)
     cancellation, more = first
     for _ in range(CANCEL_PAGES_MAX if more else 0):

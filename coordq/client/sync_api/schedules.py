@@ -77,7 +77,7 @@ class SchedulesAPI(APIBase):
         return self._run(schedules.pause(self._shards, name, paused=True))
 
     def resume(self, name: str) -> ScheduleView:
-        """Goes on, also with runs that were due before the pause, but not those during it."""
+        """Resumes a schedule. Runs that were due before the pause stay due; later ones do not."""
         return self._run(schedules.pause(self._shards, name, paused=False))
 
     def trigger(self, name: str) -> TaskHandle[Any]:

@@ -128,7 +128,7 @@ class Subscription(APIBase):
                 yield delivery
 
     def _maintain(self) -> bool:
-        """Does what is due also while the handler is busy. Returns False when closed."""
+        """Sends heartbeats and gives back unused messages. Returns False when closed."""
         with self._lock, suppress(CoordqError):  # `receive` meets the same error, and raises it
             if not self._closed:
                 self._has_prefetched.clear()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 CENTROID_SHARE: Final = 0.7
 """The share of a route's centroid in its score; its most similar phrase has the rest."""
 PHRASE_FLOOR: Final = 0.8
-"""A score is at least this share of that phrase's: the centroid of many subjects is like none."""
+"""A route scores at least this share of its best phrase: varied phrases make a poor centroid."""
 
 
 def centroid(phrases: Matrix, name: Matrix) -> Matrix:

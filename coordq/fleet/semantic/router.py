@@ -102,7 +102,7 @@ class SemanticRouter:
     def route(
         self, text: str, *, top: int = 1, among: Collection[str] | None = None, fresh: bool = False
     ) -> RouteDecision:
-        """Find the route for a text. What it says is not wanted ("do not refund it") is not routed.
+        """Find the route for a text. A negated request ("do not refund it") is not routed.
 
         top: the most routes to name, 1 to 16. among: consider only these routes. fresh: make a new
         decision. With `among` or `fresh` the cache is not used.

@@ -1,4 +1,4 @@
-"""Checks for tasks that no live worker can run, and for schedules that lead to nothing."""
+"""Checks for tasks that no live worker can run, and for schedules that do not fire."""
 
 from __future__ import annotations
 

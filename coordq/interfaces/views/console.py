@@ -1,4 +1,4 @@
-"""The only console and the only texts of the library rich: they show all text as data."""
+"""Wraps rich's Console and Text, so that markup and control characters are shown literally."""
 
 from __future__ import annotations
 

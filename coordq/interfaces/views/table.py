@@ -14,7 +14,7 @@ from coordq.terminal import Line, write_lines
 GAP: Final = 2
 TRUNCATED_WIDTH_MIN: Final = 12
 SHORT_TEXT_MAX: Final = 26
-"""Ids and times are at most so wide. A longer text has no say in which columns are shown."""
+"""Ids and times are at most so wide. A longer text does not affect which columns are shown."""
 NAME_WIDTH: Final = 48
 """Up to this width, columns that are not truncated get free space first."""
 CELL_MAX: Final = 512

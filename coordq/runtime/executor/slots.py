@@ -80,7 +80,7 @@ class Slots:
         self.update_waiters()
 
     def saturated_names(self) -> Collection[str]:
-        """Names of which as many tasks wait as there are slots: more of them would only wait, too.
+        """Task names not to claim now: each has as many waiting handlers as there are slots.
 
         Tasks of a queue in which somebody needs room do not count, since claiming makes that room.
         """

@@ -33,7 +33,7 @@ AHEAD_S: Final = 0.1
 """Messages are taken ahead for so many seconds, at the recent pace."""
 AHEAD_MAX: Final = 400
 STALE_PREFETCH_S: Final = 0.5
-"""Messages that were taken ahead and have not started after so long are given back."""
+"""Prefetched messages that have not started after so many seconds are given back."""
 CHUNKS: Final = 4
 """Free slots are filled in so many calls, as for tasks, so that other children get a share."""
 BLOCKED_MAX: Final = 128
@@ -45,7 +45,7 @@ Handle = Callable[["ShardConsumer", "MessageClaim"], Coroutine[Any, Any, bool]]
 
 
 def _prefetch_size(slots: int, mean_s: float) -> int:
-    """How many messages to take ahead; none while they are slow, or their pace is unknown."""
+    """How many messages to prefetch; none while they are slow, or their pace is unknown."""
     return min(AHEAD_MAX, int(slots * AHEAD_S / mean_s)) if 0 < mean_s < AHEAD_S else 0
 
 

@@ -16,7 +16,7 @@ from coordq.runtime.worker.shared_claim_table import SharedClaimTable
 EXTENSIONS: Final = 3
 """The visibility of a message that is being handled is extended so often within its length."""
 EXTEND_MAX_S: Final = 10.0
-"""And at least so often, in seconds: an extension is also a sign of life."""
+"""The longest time between two extensions, which also serve as heartbeats."""
 
 _log = logging.getLogger("coordq.worker")
 

@@ -107,7 +107,7 @@ class MessageClaim:
         return call
 
     def holds(self) -> list[HeldResource]:
-        """What questions of others have to wait for while this handler runs."""
+        """The resources that this handler holds while it runs, for finding cycles of questions."""
         listener, message, group = self.listener, self.message, self.entry.received.group
         members = [one for one in listener.agent.listeners.values() if one.group == listener.group]
         holds = [HeldResource(message.id)] if self.needs_reply else []

@@ -150,7 +150,7 @@ class MessageConsumer:
                         self._executor.cancel(member, "lost")
 
     def return_stale_prefetch(self) -> None:
-        """Give back what was taken ahead and has not started in time: others may be idle."""
+        """Give back prefetched messages that have not started in time: others may be idle."""
         for consumer, one in self._dispatcher.remove_stale_prefetch():
             self._defer(consumer, one.entry, one.listener)
 

@@ -1,4 +1,4 @@
-"""Handles what is due while no supervisor leads, so that groups without workers wake up for it."""
+"""Runs the leader's timed work while no supervisor leads, so that groups scale up from zero."""
 
 from __future__ import annotations
 

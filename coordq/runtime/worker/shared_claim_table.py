@@ -71,7 +71,7 @@ class CounterField(IntEnum):
     SUSPECT_MESSAGE = 11
     """1 while a message runs alone: then no task is blamed for a crash."""
     CONSUMER = 12
-    """Tells the child from predecessors that are still draining, as a consumer of messages."""
+    """The number in the child's consumer name; a predecessor that still drains has another."""
 
 
 class Histogram(IntEnum):

@@ -74,7 +74,7 @@ class PlannedStep:
     occurrence: int = 1
     """Its number among steps that wait for this signal one after the other."""
     callback_on: str = ""
-    """success or failure: it runs when the flow ends so. Its parents are only for pictures."""
+    """success or failure: the flow's outcome that starts it. Its edges are drawn, never fired."""
 
 
 @dataclass(frozen=True, slots=True)

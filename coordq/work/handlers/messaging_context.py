@@ -76,8 +76,8 @@ class MessagingContext:
         (`causation_id`), and continues its correlation and trace; if it has no correlation, the id
         of the flow, message or task is used. options: as of `client.bus.publish`, without these.
 
-        A run that is repeated within five minutes publishes nothing twice. A repeat is what says
-        the same again: the same body, kind and schema, after the same messages to that topic. From
+        A run that is repeated within five minutes publishes nothing twice. A message is a repeat
+        if it has the same body, kind and schema, after the same messages to that topic. From
         the first difference on, all are new. Later, repeats are published again, with the same ids.
         In a batch, `ctx.tasks[n].publish` belongs to one task; the context of the batch publishes
         every time.

@@ -117,7 +117,7 @@ class Waits:
         return f"{kind}.{self._counts[kind]}"
 
     def key_for_flow_end(self, key: str) -> str:
-        """The key of a spawn or publish, made different for each end that a callback runs for."""
+        """The key of a spawn or publish. In a callback it is new after each retry of the flow."""
         return f"{key}:{self._saved.round}" if self._saved.round else key
 
     def next_occurrence(self, question: str) -> int:

@@ -1,1 +1,1 @@
-"""What lets tasks and limits work across shards."""
+"""Placement of tasks on shards, outboxes between shards, and permits for shared limits."""

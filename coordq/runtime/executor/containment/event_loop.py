@@ -1,4 +1,4 @@
-"""Runs the event loop of a process with handlers, which can neither stop it nor use it up."""
+"""Runs an event loop so that handlers can neither stop it nor exhaust its default executor."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 
 
 def close_in_forks(sock: socket.socket) -> None:
-    """Keep a socket from forks and programs, so that it closes when this process ends."""
+    """Close a socket in forks and subprocesses, so that its peer notices when this process ends."""
     sock.set_inheritable(False)
     _sockets.add(sock)
 

@@ -8,7 +8,7 @@ from coordq.work.flow.status.view import GONE, SKIPPED, FlowView, StepView
 from coordq.work.task import TaskState
 
 NAMED_MAX: Final = 5
-"""Steps that a cause names at most."""
+"""How many steps `describe_cause` lists at most."""
 
 
 def causing_steps(view: FlowView) -> list[StepView]:
