@@ -279,6 +279,10 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         overdue_s = self.next_overdue_s()
         return wait_s if overdue_s is None else min(wait_s, overdue_s)
 
+    def take_ready(self, limit: int) -> list[PrefetchedMessage]:
+        """Takes none: `take` has to check the order first."""
+        return []
+
     def take(self, limit: int) -> Operation[list[PrefetchedMessage]]:
         """Takes up to `limit` messages that wait for no other. Raises Conflict."""
         self.update()

@@ -201,6 +201,18 @@ class PrefetchBuffer:
         growth = PREFETCH_S / 2 / max(monotonic() - self._fetched_s, PREFETCH_S / 4)
         return min(self.prefetch, int(self._fetched * growth))
 
+    def take_ready(self, limit: int) -> list[PrefetchedMessage]:
+        """Like `take`, but takes none if one needs a call to Redis, which is rare."""
+        found, stale_since = list(islice(self.messages, limit)), self.stale_since()
+        for each in found:
+            if each.entry.since < stale_since or each.entry.lost or not each.entry.given.counted:
+                return []
+        for _ in found:
+            if not self.messages:  # a signal handler has closed it
+                return []
+            self.messages.popleft().entry.started = True
+        return found
+
     def take(self, limit: int) -> Operation[list[PrefetchedMessage]]:
         """Takes up to `limit` messages for a handler. After an error all are still here.
 

@@ -104,6 +104,8 @@ class AsyncSubscription(AsyncAPIBase):
                 "Subscribe again on this loop."
             )
         await self.open()
+        if not (self._closed or self._lock.locked()) and (found := self._buffer.take_ready(limit)):
+            return [AsyncDelivery(self, each) for each in found]
         deadline = None if timeout_s is None else monotonic() + timeout_s
         self._receivers += 1
         try:

@@ -116,7 +116,7 @@ class Subscription(APIBase):
             wait_s = self._run(buffer.fetch(limit, settled))
         elif settled:
             self.settle(settled)
-        found = self._run(buffer.take(limit))
+        found = buffer.take_ready(limit) or self._run(buffer.take(limit))
         if buffer.messages and not self._has_prefetched.is_set():
             self._has_prefetched.set()
         return found, 0 if buffer.messages else wait_s
