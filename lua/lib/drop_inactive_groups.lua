@@ -23,11 +23,20 @@ local function is_inactive(group)
   return now - last > SILENT_MS or now - blocks > BLOCKING_MS
 end
 
+-- Many groups take long to check, and refused publishers come back often: so once a second is enough for those.
+local function begin_check(channel)
+  local MANY, PAUSE_MS, key = 50, 1000, KEYS[1] .. 'bus:ch:' .. channel.name
+  if channel.group_count < MANY then return true end
+  if math.abs(now - (tonumber(redis.call('HGET', key, 'checked') or 0) or 0)) < PAUSE_MS then return false end
+  redis.call('HSET', key, 'checked', string.format('%.0f', now))
+  return true
+end
+
 -- Returns whether the groups or the entries of the channel have changed.
 local function drop_inactive_groups(channel)
-  local changed, left = false, work.left
+  local changed, left, checks = false, work.left, begin_check(channel)
   for group, status in pairs(channel.group_states) do
-    local settings = status == '+' and string.sub(group, 1, 1) ~= '@' and get_group_settings(group)
+    local settings = checks and status == '+' and string.sub(group, 1, 1) ~= '@' and get_group_settings(group)
     if settings and settings.ephemeral and is_inactive(group) then
       remove_group(group, 'ephemeral')
       redis.call('HSET', KEYS[1] .. 'bus:channel-groups:' .. channel.name, group, '-')

@@ -37,7 +37,7 @@ end
 
 local function get_retention()
   if retention_module then return retention_module end
-  local WORK_MAX = 300
+  local WORK_MAX = 150
   local retention, budget, to_review = { pending = false, cancels_left = false }, WORK_MAX, {}
   retention_module = retention
 

@@ -167,8 +167,8 @@ class BusShard:
             }:
                 for member, score in self._scored(name):
                     self.execute("ZADD", name, f"{max(0, score - ms):.0f}", member)
-            if kind.startswith("bus:g:"):
-                for field in ("seen", "blocks"):
+            if kind.startswith(("bus:g:", "bus:ch:")):
+                for field in ("seen", "blocks", "checked"):
                     if self.execute("HEXISTS", name, field):
                         self.execute("HINCRBY", name, field, -ms)
 

@@ -65,3 +65,16 @@ def test_a_publisher_removes_a_silent_nameless_group(
 
     assert [each.full for each in replies] == [alive, alive, True]
     assert bus.receive_bodies("g") == ([2] if alive else [2, 3, 4])
+
+
+def test_many_silent_groups_are_removed_too(bus: BusShard) -> None:
+    """So many are not checked for each refused message, and must not stay for that."""
+    bus.set_capacity("t.x", 1)
+    bus.new_group("g", "t.*")
+    for number in range(60):
+        bus.new_group(f"observer{number}", "t.*", ephemeral=True)
+    assert bus.publish("t.x", 0, 1, mode="reject")[-1].full
+    bus.ack(*bus.receive("g").entries)
+    bus.pass_time(11_000)
+
+    assert not bus.publish("t.x", 1, mode="reject")[0].full
