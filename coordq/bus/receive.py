@@ -145,7 +145,10 @@ def ack_and_receive(
 
 
 def _limits_line(routes: dict[str, int]) -> str:
-    return str(max(routes.values())) + "".join(f" {name} {room}" for name, room in routes.items())
+    line = str(max(routes.values()))
+    for name, room in routes.items():
+        line += f" {name} {room}"
+    return line
 
 
 def settle_all(verdict: str, given: Sequence[ReceivedEntry], **more: Any) -> list[Settlement]:

@@ -153,15 +153,6 @@ local function drop_expired(group, stream, entries)
   return remaining
 end
 
--- Whether a turn of a session is for a group: see lib/session.
-local function is_addressed_to(group, fields)
-  local name, recipients, speaker = string.sub(group, 2), '*', ''
-  for i = 5, #fields, 2 do
-    if fields[i] == 't' then recipients = fields[i + 1] elseif fields[i] == 'f' then speaker = fields[i + 1] end
-  end
-  return speaker ~= name and (recipients == '*' or string.find(recipients, ' ' .. name .. ' ', 1, true) ~= nil)
-end
-
 -- Returns the next turn of a session for a group, and skips those that are for others.
 local function next_turn(group, key)
   while true do
@@ -192,7 +183,7 @@ local function read_stream(group, settings, stream, amount)
     local read = redis.pcall('XREADGROUP', 'GROUP', group, consumer, 'COUNT', amount, 'STREAMS', key, '>')
     entries = read and not read.err and read[1] and read[1][2] or {}
   end
-  if #entries < amount then
+  if #entries < amount or in_session then
     redis.call('ZREM', unread_key, stream)
   else
     redis.call('ZADD', unread_key, 'XX', unread_rank(stream), stream)
@@ -426,15 +417,21 @@ end
 -- Delivers the messages of a lane; deferred ones are older than the unread.
 local function receive_lane(group, lane, lane_end)
   if group.routes then receive_from(group, read_deferred, lane_end, group.routes) end
-  if group.stale or group.head and string.sub(group.head, 1, 1) == lane then
+  if group.stale then refresh(group) end
+  if group.head and LANE_RANK[lane] >= (LANE_RANK[string.sub(group.head, 1, 1)] or 0) then
     receive_from(group, read_unread, lane_end)
   end
 end
 
-local function receive_all(groups)
+local function receive_all(all_groups)
+  local groups = {}
+  for _, group in ipairs(all_groups) do
+    refresh(group)
+    if group.head or group.due or group.settings.wants_events then groups[#groups + 1] = group end
+  end
+  if #groups == 0 then return end
   local CRITICAL_END, NORMAL_END = string.format('(%.0f', LANE_RANK.n), string.format('(%.0f', LANE_RANK.l)
   for _, group in ipairs(groups) do
-    refresh(group)
     group.routes = left > 0 and group.due and routes_with_messages(group)
     receive_lane(group, 'c', CRITICAL_END)
   end

@@ -11,6 +11,21 @@ local function stream_key(stream)
   return KEYS[1] .. 'bus:s:' .. stream
 end
 
+-- Whether a turn of a session is for a group: see lib/session.
+local function is_addressed_to(group, fields)
+  local name, recipients, speaker = string.sub(group, 2), '*', ''
+  for i = 5, #fields, 2 do
+    if fields[i] == 't' then recipients = fields[i + 1] elseif fields[i] == 'f' then speaker = fields[i + 1] end
+  end
+  return speaker ~= name and (recipients == '*' or string.find(recipients, ' ' .. name .. ' ', 1, true) ~= nil)
+end
+
+-- Whether a turn after `id` may be for a group. Mostly there is none, or only its own answer: then nobody is woken.
+local function may_have_next_turn(group, stream, id)
+  local later = redis.pcall('XRANGE', stream_key(stream), '(' .. id, '+', 'COUNT', 2)
+  return #later > 1 or #later == 1 and is_addressed_to(group, later[1][2])
+end
+
 -- The group is done with entries that it held and has acknowledged; sizes, total: see remove_acknowledged.
 local function release_messages(group, stream, ids, sizes, total)
   local members, prefix = {}, stream .. ' '
@@ -19,9 +34,13 @@ local function release_messages(group, stream, ids, sizes, total)
   local notes = KEYS[1] .. 'bus:delivery-notes:' .. group
   if redis.call('EXISTS', notes) == 1 then redis.call('HDEL', notes, unpack(members)) end
   if string.sub(stream, 1, 1) == 'e' then return end
+  if is_session(stream) then
+    if may_have_next_turn(group, stream, ids[1]) then mark_unread(group, stream, 1) end
+    return
+  end
   remove_acknowledged(group, stream, ids, sizes, total)
   local settings = get_group_settings(group)
-  if is_session(stream) or settings and settings.ordered then mark_unread(group, stream, 1) end
+  if settings and settings.ordered then mark_unread(group, stream, 1) end
 end
 
 -- Makes a dead letter of an entry that a group holds. fields: nil when they have to be read.

@@ -90,6 +90,8 @@ class _ListenerQueue:
         )
 
     def room(self) -> int:
+        if not self.running and not self.waiting:  # most are idle, and every call asks them all
+            return self.slots + _prefetch_size(self.slots, self.mean_s)
         if self.alone is not None or self.suspect_is_next or self.blocked >= BLOCKED_MAX:
             return 0
         free = min(self.most, self.slots + self.blocked) - self.running
@@ -147,7 +149,7 @@ class MessageDispatcher:
     def room(self) -> int:
         """How many messages the next call may take: a part of the free slots, and some ahead."""
         queues = self._queues.values()
-        free = self._free_slots - sum(queue.wanted_slots for queue in queues)
+        free = self._free_slots - sum(queue.wanted_slots for queue in queues if queue.waiting)
         room = min(free, -(-self._slots // CHUNKS)) + _prefetch_size(self._slots, self._mean_s)
         return room if room > 0 and any(queue.room() for queue in queues) else 0
 

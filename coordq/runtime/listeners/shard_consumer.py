@@ -91,7 +91,7 @@ class ShardConsumer:
             consumer=name,
             groups=groups.settings,
             room=room,
-            limits=self._current_limits,
+            room_of=room_of,
             on_wakeup=self._schedule_fetch,
             on_refusal=self._pause,
         )
@@ -206,8 +206,8 @@ class ShardConsumer:
             self._fetch_wanted = False  # before the call: a wake-up may come during it
             self._without_room = [
                 (group, route)
-                for group in limits
-                for route, room in limits[group].items()
+                for group, routes in limits.items()
+                for route, room in routes.items()
                 if not room
             ]
         taken = await connection.run(

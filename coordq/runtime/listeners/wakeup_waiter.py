@@ -34,8 +34,8 @@ SIGN_OF_LIFE_S: Final = 20.0
 class WakeupWaiter:
     """Waits for one consumer on one shard. `enable` it after each fetch that found nothing.
 
-    room: how many messages the consumer would take. limits: the same for each of its groups and
-    their listeners. on_wakeup: called when there may be messages.
+    room: how many messages the consumer would take. room_of: the same for each listener of a
+    group, by route. on_wakeup: called when there may be messages.
     on_refusal: awaited when Redis refuses a command.
     """
 
@@ -47,7 +47,7 @@ class WakeupWaiter:
         consumer: str,
         groups: Sequence[ConsumerGroup],
         room: Callable[[], int],
-        limits: Callable[[], ListenerLimits],
+        room_of: Callable[[str], dict[str, int]],
         on_wakeup: Callable[[], None],
         on_refusal: Callable[[CoordqError], Awaitable[None]],
     ) -> None:
@@ -59,7 +59,7 @@ class WakeupWaiter:
         visibility_s = min(group.visibility_s for group in groups)
         self._block_s = max(BLOCK_S, min(BLOCK_MAX_S, visibility_s / 3))
         self._room = room
-        self._limits = limits
+        self._room_of = room_of
         self._ignored: set[str] = set()
         """Names of the markers that it does not wait for."""
         self._on_wakeup = on_wakeup
@@ -112,7 +112,8 @@ class WakeupWaiter:
 
     async def _watch(self, connection: DedicatedConnection, names: Sequence[str]) -> None:
         root = keys.root(self._engine.namespace, self._shard)
-        markers = {bus_keys.marker(root, name).encode(): name for name in _markers(self._limits())}
+        limits = {group: self._room_of(group) for group in names}
+        markers = {bus_keys.marker(root, name).encode(): name for name in _markers(limits)}
         interrupt = bus_keys.marker(root, f"|{self._consumer}")
         block_s = EVENTS_EVERY_S if self._reads_events else self._block_s
         while True:
@@ -137,7 +138,8 @@ class WakeupWaiter:
     def _has_room(self, marker: str) -> bool:
         if not self._room():
             return False
-        if not _markers(self._limits()).get(marker):
+        group = marker.partition("|")[0]
+        if not _markers({group: self._room_of(group)}).get(marker):
             self._ignored.add(marker)
         return marker not in self._ignored
 

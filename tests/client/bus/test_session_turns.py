@@ -347,3 +347,24 @@ def test_turns_of_many_speakers_are_numbered_without_a_gap(client: Client) -> No
     assert [turn.number for turn in turns] == list(range(1, 31))
     for name in NAMES:
         assert [turn.body for turn in turns if turn.speaker == name] == list(range(10))
+
+
+@pytest.mark.parametrize("speakers", [(), ("bob",), ("eve",), ("bob", "bob", "eve")])
+def test_an_acknowledged_turn_wakes_a_consumer_only_for_another(
+    client: Client, mailboxes: dict[str, Subscription], speakers: tuple[str, ...]
+) -> None:
+    """A wake-up for nothing, or for the agent's own answer, would cost two round trips a turn."""
+    sessions = open_session(client)
+    unread = bus_keys.unread_index(keys.root(client.engine.namespace, 0), "@bob")
+    sessions["ada"].say("first")
+    held = mailboxes["bob"].receive(30)
+    assert held is not None
+    for name in speakers:
+        sessions[name].say(name)
+    assert mailboxes["bob"].receive(0) is None
+
+    held.ack()
+
+    assert client.engine.execute(0, "ZCARD", unread) == speakers.count("eve")
+    sessions["ada"].say("last")
+    assert receive_bodies(mailboxes["bob"]) == ["eve"] * speakers.count("eve") + ["last"]

@@ -43,7 +43,7 @@ async def waiting(
             consumer="r",
             groups=[ORDERS],
             room=lambda: room,
-            limits=lambda: {ORDERS.name: {"route": 1}},
+            room_of=lambda _: {"route": 1},
             on_wakeup=on_wakeup,
             on_refusal=on_refusal,
         )
