@@ -87,8 +87,11 @@ def test_the_graph_of_a_file() -> None:
         "│        └─ ship (approval)",
         "│           └─ pause (timer)",
         "│              └─ heard (signal)",
-        "│                 ├─ hooray (cheer)  [or skip]  also after log [or skip]",
-        "│                 └─ page  [failure]  also after log [failure], list_files [failure]",
+        "│                 ├─ hooray (cheer)  [on_success]  also after log [on_success]",
+        (
+            "│                 └─ page  [on_failure]  also after log [on_failure], "
+            "list_files [on_failure]"
+        ),
         "├─ two.0 (two)  [always]",
         "└─ two.1 (two)  [always]",
     ]

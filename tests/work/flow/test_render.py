@@ -61,7 +61,7 @@ def test_text_is_a_tree() -> None:
         "│     ├─ fast  [size < 3]",
         "│     │  └─ publish  also after timer, slow",
         "│     │     └─ ok (approval)",
-        "│     │        └─ page  [failure]  also after deep [failure]",
+        "│     │        └─ page  [on_failure]  also after deep [on_failure]",
         "│     ├─ slow  [not (size < 3)]",
         "│     └─ deep",
         "│        └─ deep.fallback (quick)  [fallback]",

@@ -94,10 +94,14 @@ class RenderEdge:
     """success, failure, always, or fallback."""
     policy: str = "fail"
     condition: str | None = None
+    callback_on: str = ""
+    """Into a callback, which depends on the flow's end only: success or failure."""
 
     @property
     def label(self) -> str:
         """The text of the edge; "" for a plain one."""
+        if self.callback_on:
+            return f"on_{self.callback_on}"
         words = [] if self.on == "success" else [self.on]
         if self.condition is not None:
             words.append(self.condition)
@@ -209,7 +213,14 @@ def graph_of_plan(plan: FlowPlan) -> Graph:
         RenderNode(one.id, one.key, one.template.spec.name, one.kind) for one in plan.steps
     )
     edges = [
-        RenderEdge(edge.parent, node.id, edge.on, edge.policy, str(edge.condition or "") or None)
+        RenderEdge(
+            edge.parent,
+            node.id,
+            edge.on,
+            edge.policy,
+            str(edge.condition or "") or None,
+            node.callback_on,
+        )
         for node in plan.steps
         for edge in node.parents
     ]
@@ -220,9 +231,16 @@ def graph_of_plan(plan: FlowPlan) -> Graph:
 def graph_of_view(view: FlowView) -> Graph:
     """The graph of a submitted flow, which must have been read with its steps and edges."""
     nodes = tuple(RenderNode(one.id, one.key, one.name, one.kind, one.state) for one in view.steps)
-    known = {node.id for node in nodes}
+    known = {one.id: one for one in view.steps}
     edges = [
-        RenderEdge(edge.parent, edge.child, edge.on, edge.policy, edge.condition)
+        RenderEdge(
+            edge.parent,
+            edge.child,
+            edge.on,
+            edge.policy,
+            edge.condition,
+            known[edge.child].callback_on,
+        )
         for edge in view.edges
         if edge.parent in known and edge.child in known
     ]

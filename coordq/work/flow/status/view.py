@@ -67,6 +67,8 @@ class StepView(JSONFields):
     """The id of the step that runs in its place when it fails for good."""
     is_callback: bool = False
     """Whether it is a callback or was spawned by one, and so has no part in the flow's outcome."""
+    callback_on: str = ""
+    """For a callback itself: success or failure."""
 
     @property
     def ended(self) -> bool:
@@ -268,6 +270,7 @@ def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
             error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
             fallback=_spec_option(spec, b" k="),
             is_callback=b" E=" in spec,
+            callback_on={"s": "success", "f": "failure"}.get(_spec_option(spec, b" E=") or "", ""),
         )
     except READ_ERRORS as error:
         raise UnrecognizedData(
