@@ -167,7 +167,7 @@ class ReplyCollector:
         text = str(error.get("message") or reply.body)
         kind = PROPAGATED_ERRORS.get(str(error.get("code")))
         if kind is None:
-            kind, text = AskFailed, f"{reply.sender} answered {self._to!r} with an error: {text}"
+            kind, text = AskFailed, f"{reply.sender} answered with an error: {text}"
         return kind(text, error=reply.body, by=reply.sender)
 
     def too_late(self) -> WaitTimeout:

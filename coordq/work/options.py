@@ -112,7 +112,7 @@ class TaskOptions:
 
 
 NAMES: Final = tuple(field.name for field in fields(TaskOptions))
-_INSTEAD_OF_CELERY: Final = {
+INSTEAD_OF_CELERY: Final = {
     "acks_late": "a task is always acknowledged after it has run",
     "autoretry_for": "exceptions are retried by default; raise Reject to fail at once",
     "bind": "give the handler a first parameter `ctx: Context`",
@@ -130,8 +130,8 @@ def _refuse_unknown(given: Mapping[str, Any]) -> None:
     for name in given:
         if name not in NAMES:
             hint = did_you_mean(name, NAMES) or f"; use one of {', '.join(NAMES)}."
-            if name in _INSTEAD_OF_CELERY:
-                hint = f": {_INSTEAD_OF_CELERY[name]}."
+            if name in INSTEAD_OF_CELERY:
+                hint = f": {INSTEAD_OF_CELERY[name]}."
             raise InvalidOption(f"There is no option {name!r}{hint}", option=name)
 
 

@@ -129,9 +129,7 @@ def group(shards: int, name: str) -> Operation[GroupView]:
 def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
     """Reads what became of a message. Raises InvalidMessage, MessageNotFound."""
     if not isinstance(message_id, str) or not is_id(message_id):
-        raise InvalidMessage(
-            f"{message_id!r:.60} is not an id: give the id that `publish` returned."
-        )
+        raise InvalidMessage(f"{message_id!r:.60} is not an id: give `publish(...).id`.")
     for offset in range(shards):  # an id that the publisher chose may name another shard
         shard = (shard_of(message_id) + offset) % shards
         lines = yield from _read_delivery_log(shard, message_id)

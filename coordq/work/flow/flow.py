@@ -369,6 +369,7 @@ class Flow(FlowMetadata, FlowBase):
         """Add a callback, a task that runs each time the flow fails, after all its other tasks.
 
         The flow fails even if the callback succeeds. A flow that is cancelled runs no callback.
+        The handler finds the reason in the `cause` of `ctx.client.flows.get(ctx.flow_id)`.
         """
         return self._callback("failure", task, args, options)
 

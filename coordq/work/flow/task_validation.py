@@ -166,7 +166,8 @@ class CheckedTaskBuilder:
             return value if value.over is not None or value.awaited_steps else None
         if isinstance(value, StepFailure):
             if error_of is None:
-                refuse(self.flow, key, f"{name}: Flow.ERROR is for fallbacks: use step.error")
+                advice = "use step.error, or in a callback the `cause` of flows.get(ctx.flow_id)"
+                refuse(self.flow, key, f"{name}: Flow.ERROR is for fallbacks: {advice}")
             return StepResult(error_of, "!", value.path)
         return _single_input(value)
 

@@ -13,13 +13,15 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
-from coordq.errors import InvalidInput, NoDurableContext
+from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, NoDurableContext
 from coordq.ids import is_id
 from coordq.json_fields import read_json
 from coordq.names import check_key, check_name
+from coordq.suggestions import closest
 from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.control_exceptions import Suspended
 from coordq.work.handlers.wait_state import Waits, dump_checkpoint, task_error
+from coordq.work.options import INSTEAD_OF_CELERY, NAMES
 
 T = TypeVar("T")
 Work = Coroutine[Any, Any, Any]
@@ -175,9 +177,10 @@ class DurableContext:
         was used with another task or other arguments, in this run or an earlier one.
         """
         check_key(key)
+        _check_spawn(task, args, options)
         child_key = self._waits_of_run().key("spawn", key)
         child_key = self._waits_of_run().key_for_flow_end(child_key)
-        after_ids = tuple(_id_of(one) for one in after)
+        after_ids = tuple(_id_of(one) for one in ((after,) if isinstance(after, str) else after))
         child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
         return self._run_on_backend("spawn", lambda backend: backend.spawn(self._claim, child))
 
@@ -206,7 +209,7 @@ class DurableContext:
         Raises TaskFailed, TaskCancelled, WaitExpired, TaskNotFound. If tasks would wait for each
         other, one of them becomes a dead letter, with the reason `dependency-cycle`.
         """
-        single = isinstance(tasks, str) or hasattr(tasks, "id")
+        single = isinstance(tasks, str) or hasattr(tasks, "id") or not isinstance(tasks, Iterable)
         ids = [_id_of(one) for one in ((tasks,) if single else tasks)]
         wait = self._wait("tasks", key, timeout=timeout, ids=ids)
 
@@ -304,6 +307,23 @@ class DurableContext:
         return work(backend) if self._asynchronous else backend.run_blocking(work(backend))
 
 
+def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None:
+    usage = 'write ctx.spawn(task, {"parameter": value})'
+    if not isinstance(task, str) and not hasattr(task, "flow_item"):
+        raise InvalidInput(
+            f"ctx.spawn: {task!r:.80} is neither the name of a task nor a function made with "
+            f"@agent.task: {usage}."
+        )
+    if args is not None and not isinstance(args, Mapping):
+        raise InvalidArguments(f"ctx.spawn: the arguments {args!r:.80} are no mapping: {usage}.")
+    for name in options:
+        if name not in NAMES:
+            similar = closest(name, (*NAMES, "key", "after", "detached"), cutoff=0.75)
+            advice = f"use {similar!r}" if similar else f"for arguments {usage}"
+            advice = INSTEAD_OF_CELERY.get(name, advice)
+            raise InvalidOption(f"ctx.spawn has no option {name!r}: {advice}.", option=name)
+
+
 def _digest(ids: Sequence[str]) -> str:
     return hashlib.blake2b("".join(sorted(ids)).encode(), digest_size=8).hexdigest()
 
@@ -315,6 +335,8 @@ def _stop() -> NoReturn:
 
 
 def _id_of(task: Any) -> str:
+    if isinstance(task, Coroutine):
+        raise InvalidInput("A coroutine is not a task: write `await ctx.spawn(...)` for its id.")
     found = task if isinstance(task, str) else getattr(task, "id", None)
     if not isinstance(found, str) or not is_id(found):
         raise InvalidInput(f"{task!r:.80} is not a task: use its id or its handle.")

@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from coordq.errors import InvalidArguments
 from coordq.work.handlers.context import Context
@@ -25,6 +25,16 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_INSTEAD_OF_CELERY: Final = {
+    "delay": "use {task}.enqueue(client, ...), with a client from coordq.connect()",
+    "apply_async": "use {task}.options(delay=..., queue=...).enqueue(client, ...)",
+    "apply": "call {task}(...) to run it here, or {task}.run(client, ...) in a worker",
+    "retry": "raise coordq.Retry in the handler; other exceptions are retried, too",
+    "request": "give the handler a first parameter `ctx: Context`",
+    **dict.fromkeys(
+        ("s", "si", "signature"), "chains, groups and chords are a coordq.Flow: flow.task({task})"
+    ),
+}
 
 
 # What is used of a client and its handles; this package may not import `client`.
@@ -286,6 +296,14 @@ class TaskFunction(Generic[P, R]):
         if isinstance(ctx := args[0] if args else kwargs.get("ctx"), Context):
             ctx.on_direct_call(self.handler)
         return self.handler.fn(*args, **kwargs)
+
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
+
+        def __getattr__(self, name: str) -> Any:
+            if name not in _INSTEAD_OF_CELERY:
+                return object.__getattribute__(self, name)  # raises the usual error
+            advice = _INSTEAD_OF_CELERY[name].format(task=self.__name__)
+            raise AttributeError(f"A task of coordq has no {name!r}: {advice}.")
 
     def __repr__(self) -> str:
         return f"<task {self.name} of agent {self.handler.agent.name}>"

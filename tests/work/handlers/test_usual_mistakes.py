@@ -1,0 +1,60 @@
+"""The usual mistakes of new users get an error that names the right call."""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Callable
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from coordq import Agent
+from coordq.errors import InvalidInput
+from coordq.testing import FakeContext
+
+agent = Agent("shop")
+
+
+@agent.task
+async def charge(amount: int) -> int:
+    return amount
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [
+        ("delay", "charge.enqueue(client"),
+        ("apply_async", "charge.options("),
+        ("s", "coordq.Flow"),
+        ("other", "has no attribute 'other'"),
+    ],
+)
+def test_methods_of_celery_name_their_counterpart(name: str, advice: str) -> None:
+    """They stay missing attributes, and a task can still be copied."""
+    with pytest.raises(AttributeError, match=re.escape(advice)):
+        getattr(copy.copy(charge), name)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "advice"),
+    [
+        (lambda ctx: ctx.spawn(charge, amount=3), "for arguments write"),
+        (lambda ctx: ctx.spawn(charge, 3), "no mapping"),
+        (lambda ctx: ctx.spawn(charge, detach=True), "use 'detached'"),
+        (lambda ctx: ctx.spawn(charge, countdown=3), "use 'delay'"),
+        (lambda ctx: ctx.spawn(print), "@agent.task"),
+        (lambda ctx: ctx.spawn(charge, after="first"), "'first' is not a task"),
+    ],
+)
+def test_a_wrong_spawn_is_explained(mistake: Callable[[Any], Any], advice: str) -> None:
+    """The context checks it, so a unit test fails as the worker would."""
+    with pytest.raises(InvalidInput, match=advice):
+        mistake(FakeContext())
+
+
+def test_a_missing_await_is_named() -> None:
+    """Python would only say that a coroutine is not iterable."""
+    with closing(charge(1)) as coroutine, pytest.raises(InvalidInput, match="await ctx"):
+        FakeContext().wait_for(coroutine)
