@@ -11,7 +11,7 @@ from coordq.work.claim import can_serve
 from coordq.work.flow.builtin_names import BUILTIN
 from coordq.work.limits.limit import UNIQUE_KEY_LIMIT
 from coordq.work.limits.store import LimitWait
-from coordq.work.queries import TaskDetails, TenantPosition
+from coordq.work.queries import RetentionStatus, TaskDetails, TenantPosition
 from coordq.work.queue import WorkerView
 from coordq.work.task import Task, TaskState
 
@@ -47,7 +47,27 @@ def explain_task(
         return _explain_read_only(stopped)
     if task.state is TaskState.READY:
         return _explain_ready_task(task, details, workers)
-    return _EXPLAIN[task.state](task)
+    sentence = _EXPLAIN[task.state](task)
+    if task.state is TaskState.FAILED and not details.retention.outcome_only:
+        sentence += _how_to_retry(task)
+    return sentence + _explain_retention(task, details.retention) if task.state.ended else sentence
+
+
+def _explain_retention(task: Task, status: RetentionStatus) -> str:
+    holders = [f"its flow {task.spec.flow}"] if task.spec.flow else []
+    if status.holders:
+        others = f" and {status.holders - 1} more" if status.holders > 1 else ""
+        holders.append(f"task {status.first_holder}{others}, which spawned it or waited for it")
+    if not holders:
+        return ""
+    purged = " It was purged, and is deleted when it is no longer needed." if status.purged else ""
+    return f" Its record is kept for {', and for '.join(holders)}.{purged}"
+
+
+def _how_to_retry(task: Task) -> str:
+    flow = task.spec.flow
+    with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
+    return f" Retry it with `coordq dead-letter requeue {task.id}`{with_flow}."
 
 
 def _explain_read_only(stopped: ReadOnlyReason) -> str:
@@ -68,8 +88,6 @@ def _explain_dead_letter(task: Task) -> str:
     error = task.error or {}
     reason = error.get("reason", "error")
     cause = f"{error.get('type', 'error')}: {_message(task)}"
-    flow = task.spec.flow
-    with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
     if "versions_tried" in error:
         cause = (
             f"{cause.rstrip('.')}. No live worker could read its arguments (versions of the code "
@@ -77,8 +95,7 @@ def _explain_dead_letter(task: Task) -> str:
         )
     return (
         f"It is a dead letter ({reason}) after {task.attempt} of {task.max_attempts} attempts and "
-        f"{task.crashes} crashes: {cause}. Retry it with `coordq dead-letter requeue {task.id}`"
-        f"{with_flow}."
+        f"{task.crashes} crashes: {cause.removesuffix('.')}."
     )
 
 

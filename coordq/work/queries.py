@@ -43,6 +43,19 @@ class TenantPosition:
 
 
 @dataclass(frozen=True, slots=True)
+class RetentionStatus:
+    """For whom the record of an ended task is kept."""
+
+    holders: int = 0
+    """How many tasks need it."""
+    first_holder: str = ""
+    purged: bool = False
+    """Whether it is deleted as soon as it is not needed."""
+    outcome_only: bool = False
+    """Whether it has released the tasks that it needed, and so cannot run again."""
+
+
+@dataclass(frozen=True, slots=True)
 class TaskDetails:
     """A task and its surroundings: all that `explain` needs."""
 
@@ -59,6 +72,7 @@ class TaskDetails:
     """Only for a ready task that a limit keeps from starting."""
     slots_kept_ms: int | None = None
     """How long a ready task keeps the limit slots of its last run; None: it holds none."""
+    retention: RetentionStatus = RetentionStatus()
 
 
 def check_task_id(task_id: object) -> str:
@@ -90,9 +104,15 @@ def get_task(task_id: str) -> Call[TaskDetails]:
             due_in_ms=due_in,
         )
         waits = (_tenant_position(reply[10]), read_limit_wait(reply[11]), reply[12])
-        return TaskDetails(task, read_queue(task.queue, fields, -1), expires, total, *waits)
+        queue = read_queue(task.queue, fields, -1)
+        return TaskDetails(task, queue, expires, total, *waits, _retention_status(reply[13]))
 
     return Call("work/get_task", shard_of(task_id), (task_id,), read)
+
+
+def _retention_status(reply: Any) -> RetentionStatus:
+    flags, holders, first = reply or (b"", 0, b"")
+    return RetentionStatus(holders, first.decode(errors="replace"), b"p" in flags, b"e" in flags)
 
 
 def _tenant_position(reply: Any) -> TenantPosition | None:

@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard
 ARGV[1]  id        the task
 
 Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fields, expires_in_ms,
-          total_left_ms, now_ms, turn, waiting, kept_ms}
+          total_left_ms, now_ms, turn, waiting, kept_ms, retention}
          each may be false; position is how many entries are before it in its ready list, -1 when more than 1,000
          turn, of a ready task of a tenant, where they take turns: {weight, weights, before, tenants}: its weight and
          that of all tenants with ready tasks there, estimated from the first thousand; how many of them are before
@@ -14,6 +14,7 @@ Returns  {record, args, progress, lease_left_ms, due_in_ms, position, queue_fiel
          waiting, of a ready task that waits for a limit: {position, ...}: how many are before it, then the limit as
          limit/get returns it; else false
          kept_ms, of a ready task that keeps the limit slots of its last run: for how long; else false
+         retention, of an ended task that others need: {flags, how many tasks need it, the first of them}; else false
          {} when there is no such task
 ]]
 --- @include lib/clock
@@ -65,6 +66,12 @@ local function limit_status()
   return slot and { at, unpack(get_limits().describe(slot)) } or false
 end
 
+local function retention_status()
+  if not (string.find('sfc', task.state, 1, true) and string.find(task.flags, '[rpe]')) then return false end
+  local key = KEYS[1] .. 'needed-by:' .. id
+  return { task.flags, tonumber(redis.pcall('ZCARD', key)) or 0, redis.pcall('ZRANGE', key, 0, 0)[1] or '' }
+end
+
 task.id = id
 local fair_list, tenant = string.match(ready_list_of(task), '^([^~]*~)(.+)$')
 return {
@@ -81,4 +88,5 @@ return {
   task.state == 'q' and tenant and turn_of(fair_list, tenant) or false,
   limit_status(),
   task.state == 'q' and ms_left('due', 'h' .. id) or false,
+  retention_status(),
 }

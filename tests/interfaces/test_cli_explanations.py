@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from coordq import Client, Flow
+from coordq import Agent, Client, Context, Flow, Reject
 from coordq.errors import FlowFailed
+from coordq.testing import run_burst
 from coordq.work.heartbeat import HeartbeatRequest, heartbeat
 from tests.interfaces.conftest import Shell, end
 from tests.interfaces.test_cli_init_worker_dev_top import running
@@ -156,3 +157,79 @@ def test_why_and_retry_take_the_id_of_a_flow(shell: Shell, client: Client) -> No
     with pytest.raises(FlowFailed, match=cause):
         handle.result(60)
     assert "running" in shell("retry", handle.id).stdout
+
+
+shop = Agent("shop")
+
+
+@shop.task
+async def charge() -> None:
+    raise Reject("no money")
+
+
+@shop.task
+async def order(ctx: Context) -> Any:
+    await ctx.spawn(charge)
+    return await ctx.wait_approval("ship")
+
+
+def test_why_names_the_task_for_which_a_record_is_kept(shell: Shell, client: Client) -> None:
+    """Otherwise a dead letter that outlives its purge looks like a bug."""
+    parent = order.enqueue(client)
+    run_burst(client, shop)
+    (child,) = client.tasks.list(state="failed")
+    assert shell.line("why", child.id).endswith(f"{parent.id}, which spawned it or waited for it.")
+
+    shell.line("dead-letter", "purge", "--all", "--yes")
+
+    assert "It was purged, and is deleted when" in shell.line("why", child.id)
+
+
+@pytest.mark.parametrize(("typed", "value"), [("0.50", "0.50"), (":=0.50", 0.5), ("0.55", 0.55)])
+def test_a_number_that_is_sent_as_text_is_pointed_out(
+    shell: Shell, client: Client, typed: str, value: object
+) -> None:
+    """Nothing tells a price from a version, so the user has to learn how to say it."""
+    handle = order.enqueue(client)
+    run_burst(client, shop)
+
+    commands = [
+        shell("approve", handle.id, "--value", typed),
+        shell("signal", "paid", typed),
+        shell("enqueue", "job", f"amount={typed}".replace("=:", ":")),
+    ]
+    run_burst(client, shop)
+
+    assert handle.result(60) == value
+    assert {"arrives as text" in one.stderr for one in commands} == {isinstance(value, str)}
+
+
+def test_a_signal_says_whether_it_is_kept(shell: Shell) -> None:
+    """Both resume no task."""
+    assert "it is dropped" in shell("signal", "paid").stderr
+    assert shell.line("signal", "paid", "--ttl", "1h").endswith("kept for 1h")
+
+
+def test_ids_of_flows_and_tasks_are_told_apart(shell: Shell, client: Client) -> None:
+    """They look alike, and "it never existed" would be wrong."""
+    flow = Flow("f")
+    flow.task("job")
+    flow_id, task_id = client.flows.run(flow).id, client.tasks.enqueue("job").id
+
+    for command, instead in (("show", "show"), ("result", "show"), ("cancel", "cancel")):
+        assert f"`coordq flow {instead} {flow_id}`" in shell(command, flow_id).stderr
+    assert "--key" in shell("approve", task_id, "ship").stderr
+
+
+def test_a_retry_waits_for_the_next_end_of_the_flow(shell: Shell, client: Client) -> None:
+    """It does not report the last end. The steps are kept for it."""
+    flow = Flow("f")
+    flow.task("job")
+    flow.on_success("cheer")
+    handle = client.flows.run(flow)
+    step = handle.get().step("job").id
+    end(client, step, "failed")
+    assert f"kept for its flow {handle.id}" in shell.line("why", step)
+    assert "cheer  [on_success]" in shell("flow", "show", handle.id).stdout
+
+    assert "wait-timeout" in shell("flow", "retry", handle.id, "--wait-timeout", "10ms").stderr

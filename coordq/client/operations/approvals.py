@@ -13,6 +13,7 @@ from coordq.suggestions import did_you_mean
 from coordq.work import approvals_and_signals as waits
 from coordq.work.flow.status import queries
 from coordq.work.flow.status.view import FlowView
+from coordq.work.queries import get_task
 from coordq.work.task import TaskState
 
 NAMED_MAX: Final = 5
@@ -34,7 +35,11 @@ def answer(
     Raises TaskNotFound, FlowNotFound, Conflict, InvalidInput.
     """
     if step:
-        task_id = yield from step_id(task_id, step)
+        try:
+            task_id = yield from step_id(task_id, step)
+        except FlowNotFound:
+            yield from _is_task(task_id, step)
+            raise
     try:
         yield waits.resolve_approval(
             task_id, approved=approved, by=by, note=note, value=value, key=key
@@ -61,6 +66,19 @@ def step_id(flow_id: str, step: str) -> Operation[str]:
         f"`coordq flow show {flow_id}` lists them.",
         id=flow_id,
         step=step,
+    )
+
+
+def _is_task(flow_id: str, step: str) -> Operation[None]:
+    """Raises a more helpful error if the id is that of a task."""
+    try:
+        yield get_task(flow_id)
+    except TaskNotFound:
+        return
+    raise FlowNotFound(
+        f"{flow_id} is a task, not a flow, and has no step {step!r}: name its approval with "
+        "--key, or key= in Python.",
+        id=flow_id,
     )
 
 

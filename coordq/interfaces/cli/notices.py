@@ -9,8 +9,9 @@ from contextlib import contextmanager, suppress
 from threading import Event
 from typing import TYPE_CHECKING, Final
 
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, FlowNotFound, TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import json_text
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 FIRST_CHECK_S: Final = 1.5
 CHECK_MAX_S: Final = 15.0
 _AMOUNTS: Final = re.compile(r"(\d[\w.]*\s*)+")
+_DECIMAL: Final = re.compile(r"-?(0|[1-9][0-9]*)\.[0-9]+")
 
 Explain = Callable[["Client", str], str]
 
@@ -68,6 +70,30 @@ def why_flow_waits(client: Client, flow_id: str) -> str:
         return ""
     oldest = min(steps, key=lambda one: one.since_ms)
     return f"step {oldest.key}: {client.tasks.why(oldest.id)}"
+
+
+def note_number_as_text(cli: GlobalOptions, text: str | None, key: str = "") -> None:
+    """Says so if a decimal number, such as 0.50, was sent as text. key: the name of an argument."""
+    if cli.json or key.endswith(":"):
+        return
+    if text and _DECIMAL.fullmatch(text) and parse_value(text) == text:
+        unless = ", unless the handler's type hint asks for a number" if key else ""
+        print_text(f"coordq: {text} arrives as text{unless}; {key}:={text} is a number.", err=True)
+
+
+@contextmanager
+def pointing_to_flow(client: Client, task_id: str, command: str) -> Iterator[None]:
+    """Names `coordq flow <command>` if the block finds no task because the id is a flow's."""
+    try:
+        yield
+    except TaskNotFound as error:
+        with suppress(FlowNotFound):
+            name = client.flows.get(task_id, steps=False).name
+            raise TaskNotFound(
+                f"{task_id} is flow {name!r}, not a task: use `coordq flow {command} {task_id}`.",
+                id=task_id,
+            ) from error
+        raise
 
 
 class _WarningPrinter(logging.Handler):

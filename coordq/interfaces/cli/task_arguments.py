@@ -70,7 +70,12 @@ def _parse_pair(pair: str, option: str) -> tuple[str, Any]:
 
 
 def parse_value(text: str) -> Any:
-    """`text` parsed if it is JSON. A number that would be written back otherwise stays text."""
+    """`text` parsed if it is JSON. A number that would be written back otherwise stays text.
+
+    What follows `:=` must be JSON. Raises InvalidArguments.
+    """
+    if text.startswith(":="):
+        return _parse_json(text[2:], "The value after :=")
     found = _read_value(text)
     return found.value if isinstance(found, AmbiguousValue) else found
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import click
 
+from coordq.durations import format_duration
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.notices import note_number_as_text
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import user_name
 from coordq.interfaces.cli.task_arguments import parse_value
+from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import printable
 from coordq.wording import pluralize
 
@@ -23,7 +26,7 @@ _answer_options = option_group(
 
 @click.command("approve", cls=CLICommand)
 @_answer_options
-@option("--value VALUE", "A value for the task, as JSON or text.")
+@option("--value VALUE", "A value for the task, as in `coordq signal`.")
 def approve_command(
     cli: GlobalOptions,
     *,
@@ -41,6 +44,7 @@ def approve_command(
     answer = None if value is None else parse_value(value)
     by = user_name("") if by is None else by
     cli.client.tasks.approve(task_id, step, by=by, note=note, value=answer, key=key)
+    note_number_as_text(cli, value)
     _print_answer(cli, task_id, step, "approved", by)
 
 
@@ -68,11 +72,19 @@ def _print_answer(cli: GlobalOptions, task_id: str, step: str, answer: str, by: 
 @click.command("signal", cls=CLICommand)
 @click.argument("name")
 @click.argument("value", required=False)
-@option("--ttl", "Keep it for tasks that wait for it later.", type=DURATION, default=0)
+@option("--ttl", "Keep it for later waits: each task gets it once.", type=DURATION, default=0)
 def signal_command(cli: GlobalOptions, *, name: str, value: str | None, ttl: float) -> None:
     """Continue the tasks that wait for a signal.
 
-    NAME is the name of the signal. VALUE, as JSON or text, is passed to the tasks.
+    NAME is the name of the signal. VALUE is passed to the tasks: JSON such as 3, true or
+    '{"amount": 0.50}' is parsed, but 1.10, 0.50 and 1e3 stay text. :=VALUE must be JSON, so :=0.50
+    is a number.
     """
     resumed = cli.client.tasks.signal(name, None if value is None else parse_value(value), ttl=ttl)
-    cli.print({"name": name, "resumed": resumed}, f"{pluralize(resumed, 'task')} resumed")
+    note_number_as_text(cli, value)
+    if not (resumed or ttl or cli.json):
+        print_text(
+            "coordq: no task waits for this signal: it is dropped. --ttl keeps it.", err=True
+        )
+    kept = f"; the signal is kept for {format_duration(round(ttl * 1000))}" if ttl else ""
+    cli.print({"name": name, "resumed": resumed}, f"{pluralize(resumed, 'task')} resumed{kept}")

@@ -11,7 +11,7 @@ from coordq.errors import CoordqError, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.errors import PartialFailure, report
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import printing_warnings
+from coordq.interfaces.cli.notices import pointing_to_flow, printing_warnings
 from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.views.table import print_json, print_text
 
@@ -27,12 +27,16 @@ Outcome = tuple[str, dict[str, Any]]
 @option("--reason TEXT", default="cancelled by request")
 @yes_option
 def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes: bool) -> None:
-    """Cancel tasks; running ones are interrupted."""
+    """Cancel tasks; running ones are interrupted.
+
+    The tasks that they have spawned are cancelled too, unless they are detached.
+    """
     if len(set(ids)) > 1:
         confirm(f"Cancel {len(set(ids))} tasks?", yes=yes)
 
     def cancel(client: Client, task_id: str) -> Outcome:
-        result = client.tasks.cancel(task_id, reason=reason)
+        with pointing_to_flow(client, task_id, "cancel"):
+            result = client.tasks.cancel(task_id, reason=reason)
         if result.requested:
             text = f"running, cancellation requested from worker {result.worker}"
         elif result.state == "cancelled":

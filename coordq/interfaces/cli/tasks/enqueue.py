@@ -8,7 +8,7 @@ import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
+from coordq.interfaces.cli.notices import explaining_wait, note_number_as_text, why_task_waits
 from coordq.interfaces.cli.option_mapping import to_options
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.task_arguments import read_arguments
@@ -52,8 +52,8 @@ def enqueue_command(
     """Enqueue a task, or a file of tasks.
 
     NAME is the name of the task. KEY=VALUE is an argument, whose type the handler's hint decides.
-    Without a hint, JSON such as 3, true or [1] is parsed, but 1.10 and 1e3 stay as they were typed.
-    KEY:=VALUE must be JSON. KEY=@FILE reads the value from a file.
+    Without a hint, JSON such as 3, true or [1] is parsed, but 1.10, 0.50 and 1e3 stay text.
+    KEY:=VALUE must be JSON, as in amount:=0.50. KEY=@FILE reads the value from a file.
     """
     options = to_options(chosen)
     if file is not None:
@@ -71,6 +71,8 @@ def enqueue_command(
     arguments, options = read_arguments(pairs, args, options)
     handle = cli.client.tasks.enqueue(name, arguments, **options)
     _print_server(cli)
+    for key, _, text in (pair.partition("=") for pair in pairs):
+        note_number_as_text(cli, text, key)
     answer: dict[str, Any] = {"id": handle.id, "created": handle.created}
     if wait or wait_timeout is not None:
         with explaining_wait(cli, why_task_waits, handle.id):

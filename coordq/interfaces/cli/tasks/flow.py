@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, why_flow_waits
 from coordq.interfaces.cli.param_types import DURATION, PAIR
@@ -47,6 +47,10 @@ STATES: Final = ("building", "running", "retrying", "succeeded", "failed", "canc
 _id_argument = click.argument("flow_id", metavar="ID")
 _file_argument = click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 _set_option = option("--set", "Value of a ${name} in the file.", multiple=True, type=PAIR)
+_wait_options = option_group(
+    option("--wait", "Wait for the end and print the results.", is_flag=True),
+    option("--wait-timeout", "Wait for this time at most.", type=DURATION),
+)
 
 
 flow_command = CLIGroup("flow", help="Run tasks that depend on each other.", epilog=_EXAMPLES)
@@ -62,8 +66,7 @@ def _read(file: Path, variables: tuple[tuple[str, str], ...]) -> Flow:
 @flow_command.command("run")
 @_file_argument
 @_set_option
-@option("--wait", "Wait for the end and print the results.", is_flag=True)
-@option("--wait-timeout", "Wait for this time at most.", type=DURATION)
+@_wait_options
 @option("--force", "Start it even if the fleet is read-only.", is_flag=True)
 @option(
     "--durability",
@@ -85,9 +88,7 @@ def flow_run(
     flow = _read(file, set)
     handle = cli.client.flows.run(flow, force=force, durability=durability)
     if wait or wait_timeout is not None:
-        with explaining_wait(cli, why_flow_waits, handle.id):
-            results = handle.result(wait_timeout)
-        cli.print({"id": handle.id, "results": results}, *value_text(results).split("\n"))
+        _print_results(cli, handle.id, wait_timeout)
     else:
         cli.print({"id": handle.id}, handle.id)
 
@@ -180,9 +181,14 @@ def flow_cancel(cli: GlobalOptions, *, flow_id: str, reason: str) -> None:
 
 @flow_command.command("retry")
 @_id_argument
-def flow_retry(cli: GlobalOptions, *, flow_id: str) -> None:
+@_wait_options
+def flow_retry(cli: GlobalOptions, *, flow_id: str, wait: bool, wait_timeout: float | None) -> None:
     """Run the steps of a flow again that did not succeed."""
-    _print_state(cli, cli.client.flows.retry(flow_id))
+    flow = cli.client.flows.retry(flow_id)
+    if wait or wait_timeout is not None:
+        _print_results(cli, flow_id, wait_timeout)
+    else:
+        _print_state(cli, flow)
 
 
 @flow_command.command("delete")
@@ -193,6 +199,12 @@ def flow_delete(cli: GlobalOptions, *, flow_id: str, yes: bool) -> None:
     confirm(f"Delete flow {flow_id} and its tasks?", yes=yes)
     cli.client.flows.delete(flow_id)
     cli.print({"id": flow_id, "deleted": True}, f"flow {flow_id} is deleted")
+
+
+def _print_results(cli: GlobalOptions, flow_id: str, timeout: float | None) -> None:
+    with explaining_wait(cli, why_flow_waits, flow_id):
+        results = cli.client.flows.result(flow_id, timeout=timeout)
+    cli.print({"id": flow_id, "results": results}, *value_text(results).split("\n"))
 
 
 def _print_state(cli: GlobalOptions, flow: FlowView) -> None:

@@ -9,7 +9,7 @@ import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.notices import explaining_wait, why_task_waits
+from coordq.interfaces.cli.notices import explaining_wait, pointing_to_flow, why_task_waits
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import limit_option
 from coordq.interfaces.views.table import (
@@ -107,7 +107,8 @@ def print_tasks(cli: GlobalOptions, tasks: list[Task]) -> None:
 @_id_argument
 def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     """Show everything about a task."""
-    task = cli.client.tasks.get(task_id)
+    with pointing_to_flow(cli.client, task_id, "show"):
+        task = cli.client.tasks.get(task_id)
     reason = cli.client.tasks.why(task_id) if task.state in WAITING else ""
     if cli.json:
         print_json(task.to_json() | ({"why": reason} if reason else {}))
@@ -130,7 +131,10 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
 
     The exit code is 1 if the task failed or was cancelled.
     """
-    with explaining_wait(cli, why_task_waits, task_id):
+    with (
+        pointing_to_flow(cli.client, task_id, "show"),
+        explaining_wait(cli, why_task_waits, task_id),
+    ):
         result = cli.client.tasks.result(task_id, timeout=timeout)
     cli.print({"id": task_id, "result": result}, *value_text(result).split("\n"))
 
