@@ -59,7 +59,8 @@ def reply(
         )
     requester, _, question = requester.partition(":")
     args = (nonce, requester, message.id, number, kind, sender, bodies.dump(body), group, question)
-    return Call("bus/reply", int(shard), args, int)
+    session_id = message.channel[1:] if message.turn else ""
+    return Call("bus/reply", int(shard), (*args, session_id), int)
 
 
 def read_reply(fields: list[bytes]) -> Reply | None:

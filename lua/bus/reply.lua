@@ -12,6 +12,7 @@ ARGV[6]  sender    who answers
 ARGV[7]  body      JSON
 ARGV[8]  group     which answers
 ARGV[9]  question  its number among those of the asker; "" when the stream belongs to one question
+ARGV[10] session   in which it was asked; "" for none
 
 Returns  1
 
@@ -24,4 +25,6 @@ local key = KEYS[1] .. 'bus:replies:' .. ARGV[2]
 redis.call('XADD', key, 'MAXLEN', '~', REPLIES_MAX, '*', 'a', ARGV[3], 'n', ARGV[4], 'w', ARGV[5], 'f', ARGV[6], 'b',
   ARGV[7], 'g', ARGV[8], 'd', ARGV[1], 'q', ARGV[9])
 redis.call('PEXPIRE', key, REMEMBERED_MS)
+local turn_nonces = ARGV[5] == 'error' and KEYS[1] .. 'bus:turn-nonces:' .. ARGV[10] -- see lib/session
+if turn_nonces and redis.call('EXISTS', turn_nonces) == 1 then redis.call('HSETNX', turn_nonces, '?' .. ARGV[3], 'failed') end
 return 1

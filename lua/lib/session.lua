@@ -14,7 +14,8 @@ HASH bus:session:<id>
            it is closed in any case, 0 for never
 HASH bus:participants:<id>: name -> "<state> <at> <nth> <role>": j joined, i invited, l left; at: the last turn when
   they joined; nth: how many had joined or been invited before
-HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that a repeated call adds no second turn
+HASH bus:turn-nonces:<id>: "<speaker> <nonce>" -> "<turn> <message id>", so that a repeated call adds no second turn;
+  "?<message id>" -> answered | failed, for questions: a later run repeats one that has failed
 STREAM bus:s:n~<id>: the transcript, kept as long as the session. Entry <turn>-0, fields h and b as of any message, t
   recipients: "*" all others, "-" nobody, or " <name> <name> "; f the speaker
 ZSET bus:sessions: id -> when it last changed; ZSET bus:sessions:due: id -> when session/cleanup has to look at it

@@ -32,7 +32,8 @@ local nonce = speaker .. ' ' .. (in_round and string.match(ARGV[2], '^[^ ]*') or
 local previous = redis.call('HGET', nonces_key, nonce)
 if previous then
   local turn, message = string.match(previous, '^(%d+) (.*)$')
-  return { 'ok', turn, message }
+  local asks_again = message ~= ARGV[6] and redis.call('HGET', nonces_key, '?' .. message) == 'failed'
+  if not asks_again then return { 'ok', turn, message } end
 end
 
 local function refusal()
@@ -54,6 +55,7 @@ local function add_reply()
   redis.call('XADD', key, '*', 'a', ARGV[8], 'n', session.turn, 'w', 'last', 'f', speaker, 'b', ARGV[11],
     'g', '@' .. speaker, 'd', ARGV[9])
   redis.call('PEXPIRE', key, REPLIES_MS)
+  redis.call('HSET', nonces_key, '?' .. ARGV[8], 'answered')
 end
 
 local verdict, detail = refusal()

@@ -241,7 +241,7 @@ def ask(
 ) -> Operation[Any]:
     """Asks a participant, and waits for the answer.
 
-    Repeated after a crash it is the same question.
+    Repeated after a crash it is the same question, unless that has failed.
     """
     detector = CycleDetector("ask")
     hop = next_hop(speaker.handles, to) if speaker.handles else {}
