@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from coordq.blocking_waits import current_message_claim
+from coordq.blocking_waits import current_claims
 from coordq.bus.channel import check_channel, mailbox
-from coordq.bus.question_cycle import QuestionWait, find_question_cycle
+from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.bus.reply import Reply
 from coordq.client.operations.operation import Operation
 from coordq.client.operations.publish import PublishResult
@@ -70,13 +70,14 @@ def check_received(to: str, published: PublishResult) -> None:
 
 
 class CycleDetector:
-    """Finds out whether a listener's question waits for that listener itself.
+    """Finds out whether a handler's question, or a task that it waits for, waits for the handler.
 
     A question that is answered within a tenth of a second costs no call.
     """
 
     def __init__(self, kind: str) -> None:
-        self._claim = current_message_claim()
+        claims = current_claims.get()
+        self._claim = claims[0] if len(claims) == 1 else None
         self._id, self._kind = new_id(0), kind
         self._began = monotonic()
         self._since_ms = 0
@@ -88,15 +89,21 @@ class CycleDetector:
         return min(left_s, CHECK_MAX_S, max(CHECK_MIN_S, (monotonic() - self._began) / 4))
 
     def check(self, needs: Sequence[str]) -> Operation[None]:
-        """Tells Redis that the listener still waits. Raises QuestionCycle.
+        """Tells Redis that the handler still waits. Raises QuestionCycle.
 
         needs: names of the resources that keep the question from being answered.
         """
         claim = self._claim
-        if claim is None or not needs or not (holds := claim.holds()):
+        if claim is None or not needs:
             return
-        agent = claim.listener.agent.name
-        wait = QuestionWait(self._id, agent, claim.key, self._kind, needs)
+        if hasattr(claim, "message"):
+            agent, run, holds = claim.listener.agent.name, claim.key, claim.holds()
+        else:
+            agent, run = f"task {claim.spec.name}", claim.id
+            holds = [HeldResource(name) for name in (claim.id, claim.spec.flow) if name]
+        if not holds:
+            return
+        wait = QuestionWait(self._id, agent, run, self._kind, needs)
         try:
             self._since_ms, cycle = yield find_question_cycle(wait, holds, self._since_ms)
         except (Refused, RedisUnreachable):

@@ -11,8 +11,9 @@ from uuid import uuid4
 
 from coordq import blocking_waits
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.completion import CompletionKind
+from coordq.client.completion import CompletionKind, cycle_detector
 from coordq.client.operations.operation import BLOCK_S, chunks
+from coordq.client.operations.run_operation import run_operation_async
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
@@ -82,6 +83,11 @@ class AsyncCompletionWaiter(Generic[T]):
         try:
             async with asyncio.timeout(timeout) as limit:
                 with blocking_waits.waiting():
+                    detector = cycle_detector()
+                    while detector and not future.done():
+                        await asyncio.wait([future], timeout=detector.block_s(BLOCK_S))
+                        if not future.done():
+                            await run_operation_async(self._engine, detector.check([subject]))
                     return await future
         except TimeoutError as error:
             if not limit.expired():

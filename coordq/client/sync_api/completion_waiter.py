@@ -10,8 +10,9 @@ from typing import Generic, TypeVar
 from uuid import uuid4
 
 from coordq.blocking_waits import check_may_wait, waiting
-from coordq.client.completion import CompletionKind
+from coordq.client.completion import CompletionKind, cycle_detector
 from coordq.client.operations.operation import BLOCK_S
+from coordq.client.operations.run_operation import run_operation
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import blocking
@@ -52,11 +53,12 @@ class CompletionWaiter(Generic[T]):
         deadline = None if timeout is None else monotonic() + timeout
         shard, mailbox = shard_of(subject), self.mailbox
         key = keys.mailbox(keys.root(self._engine.namespace, shard), mailbox)
+        detector = cycle_detector()
         while True:
             left_s = BLOCK_S if deadline is None else deadline - monotonic()
             if left_s <= 0:
                 raise self._kind.too_late(subject, timeout or 0)
-            block_s = min(left_s, BLOCK_S)
+            block_s = detector.block_s(left_s) if detector else min(left_s, BLOCK_S)
             reply = self._engine.execute(shard, "BLPOP", key, blocking(block_s), timeout_s=block_s)
             if reply and (ends := read_each("completion", self._kind.read, [reply[1:]])):
                 about, ended = ends[0]
@@ -67,6 +69,8 @@ class CompletionWaiter(Generic[T]):
             if found is not None:  # the message was lost with a server
                 known: T = found
                 return known
+            if detector:
+                run_operation(self._engine, detector.check([subject]))
 
     def close(self) -> None:
         """Does nothing: each thread has stopped reading when its wait ends."""
