@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from coordq.blocking_waits import waiting
+from coordq.blocking_waits import blocking_call_hook, waiting
 from coordq.bus.channel import BROADCAST, mailbox
 from coordq.bus.channel_capacity import ChannelCapacity
 from coordq.bus.consumer_group import ConsumerGroup, explicit_settings
@@ -37,7 +37,7 @@ from coordq.client.prefetch_buffer import (
 )
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError
+from coordq.errors import ChannelFull, CoordqError
 from coordq.fleet.topology.access import AccessView
 
 if TYPE_CHECKING:
@@ -88,7 +88,8 @@ class AsyncBusAPI(AsyncAPIBase):
 
         Fields of the envelope: priority (critical, normal or low), sender, kind, correlation_id,
         causation_id, trace (a W3C traceparent), schema, id; expires: seconds or a timedelta after
-        which the message is not delivered; compress: True for a body of 4 KiB or more.
+        which the message is not delivered; compress: True for a body of 4 KiB or more. In a
+        listener also max_hops, as in `ctx.publish`.
 
         Raises InvalidTopic, InvalidMessage, InvalidOption, PayloadTooLarge, ChannelFull, RedisFull,
         RedisUnreachable, and TopologyDenied when `sender` is an agent that may not send to the
@@ -165,9 +166,17 @@ class AsyncBusAPI(AsyncAPIBase):
 
         wait: seconds to wait until all have acknowledged it. Raises DeliveryIncomplete, with the
             groups `@<agent>` that have not in `facts["missing"]`. The message still waits for them.
+            Raises ChannelFull if it was shed.
         """
         wait_s = arguments.timeout("wait", wait)
         published = await self.publish(BROADCAST, body, **options)
+        if wait_s is not None and published.shed:
+            raise ChannelFull(
+                "The broadcast was shed, so no agent has it: see who is behind with "
+                "`coordq bus list`.",
+                channel=BROADCAST,
+                ids=[published.id],
+            )
         if wait_s is not None and published.receivers:
             bus.check_delivered(await self.delivery(published.id, wait=wait_s))
         return published
@@ -183,13 +192,14 @@ class AsyncBusAPI(AsyncAPIBase):
         others, for turns of sessions, and for messages without receivers; InvalidMessage.
         """
         deadline, pause_s = monotonic() + (arguments.timeout("wait", wait) or 0), 0.005
-        while True:
-            report = await self._run(bus.delivery(self._shards, message_id))
-            left_s = deadline - monotonic()
-            if report.ended or left_s <= 0:
-                return report
-            await sleep(min(pause_s, left_s))
-            pause_s = min(2 * pause_s, 0.25)
+        report = await self._run(bus.delivery(self._shards, message_id))
+        if wait and not report.ended:
+            with waiting(), blocking_call_hook.get()():
+                while not report.ended and (left_s := deadline - monotonic()) > 0:
+                    await sleep(min(pause_s, left_s))
+                    pause_s = min(2 * pause_s, 0.25)
+                    report = await self._run(bus.delivery(self._shards, message_id))
+        return report
 
     async def route(
         self,

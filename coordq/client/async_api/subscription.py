@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Final, Self
 
 from coordq.background_tasks import BackgroundTasks
+from coordq.blocking_waits import waiting
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
 from coordq.bus.receive import extend_visibility
@@ -161,7 +162,7 @@ class AsyncSubscription(AsyncAPIBase):
         for shard in range(self._shards):
             if shard not in self._watchers or self._watchers[shard].done():
                 self._watchers[shard] = self._tasks.start(self._watch(shard))
-        with suppress(TimeoutError):
+        with waiting(), suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await self._woken.wait()
 

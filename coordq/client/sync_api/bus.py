@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from coordq.blocking_waits import waiting
+from coordq.blocking_waits import blocking_call_hook, waiting
 from coordq.bus.channel import BROADCAST, mailbox
 from coordq.bus.channel_capacity import ChannelCapacity
 from coordq.bus.consumer_group import ConsumerGroup, explicit_settings
@@ -38,7 +38,7 @@ from coordq.client.sync_api.reply_waiter import ReplyWaiter
 from coordq.client.sync_api.subscription import Subscription
 from coordq.clock import monotonic
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError
+from coordq.errors import ChannelFull, CoordqError
 from coordq.fleet.topology.access import AccessView
 
 if TYPE_CHECKING:
@@ -89,7 +89,8 @@ class BusAPI(APIBase):
 
         Fields of the envelope: priority (critical, normal or low), sender, kind, correlation_id,
         causation_id, trace (a W3C traceparent), schema, id; expires: seconds or a timedelta after
-        which the message is not delivered; compress: True for a body of 4 KiB or more.
+        which the message is not delivered; compress: True for a body of 4 KiB or more. In a
+        listener also max_hops, as in `ctx.publish`.
 
         Raises InvalidTopic, InvalidMessage, InvalidOption, PayloadTooLarge, ChannelFull, RedisFull,
         RedisUnreachable, and TopologyDenied when `sender` is an agent that may not send to the
@@ -166,9 +167,17 @@ class BusAPI(APIBase):
 
         wait: seconds to wait until all have acknowledged it. Raises DeliveryIncomplete, with the
             groups `@<agent>` that have not in `facts["missing"]`. The message still waits for them.
+            Raises ChannelFull if it was shed.
         """
         wait_s = arguments.timeout("wait", wait)
         published = self.publish(BROADCAST, body, **options)
+        if wait_s is not None and published.shed:
+            raise ChannelFull(
+                "The broadcast was shed, so no agent has it: see who is behind with "
+                "`coordq bus list`.",
+                channel=BROADCAST,
+                ids=[published.id],
+            )
         if wait_s is not None and published.receivers:
             bus.check_delivered(self.delivery(published.id, wait=wait_s))
         return published
@@ -184,13 +193,14 @@ class BusAPI(APIBase):
         others, for turns of sessions, and for messages without receivers; InvalidMessage.
         """
         deadline, pause_s = monotonic() + (arguments.timeout("wait", wait) or 0), 0.005
-        while True:
-            report = self._run(bus.delivery(self._shards, message_id))
-            left_s = deadline - monotonic()
-            if report.ended or left_s <= 0:
-                return report
-            sleep(min(pause_s, left_s))
-            pause_s = min(2 * pause_s, 0.25)
+        report = self._run(bus.delivery(self._shards, message_id))
+        if wait and not report.ended:
+            with waiting(), blocking_call_hook.get()():
+                while not report.ended and (left_s := deadline - monotonic()) > 0:
+                    sleep(min(pause_s, left_s))
+                    pause_s = min(2 * pause_s, 0.25)
+                    report = self._run(bus.delivery(self._shards, message_id))
+        return report
 
     def route(
         self,

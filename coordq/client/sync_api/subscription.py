@@ -9,6 +9,7 @@ from threading import Event, RLock
 from typing import Any, Self
 
 from coordq.background_tasks import BackgroundTasks
+from coordq.blocking_waits import waiting
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
 from coordq.bus.receive import extend_visibility
@@ -137,6 +138,7 @@ class Subscription(APIBase):
                     self._has_prefetched.set()
         return not self._closed
 
+    @waiting()
     def _block(self, wait_s: float) -> None:
         """Waits to be woken, on one shard after the other."""
         self._blocking_shard = (self._blocking_shard + 1) % self._shards

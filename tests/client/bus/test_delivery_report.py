@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coordq import Client, ConsumerGroup, connect, new_id
-from coordq.errors import InvalidMessage, MessageNotFound
+from coordq.errors import ChannelFull, InvalidMessage, MessageNotFound
 
 pytestmark = pytest.mark.live
 
@@ -90,3 +90,13 @@ def test_the_oldest_messages_are_forgotten(client: Client) -> None:
         client.bus.delivery(sent[0])
     with pytest.raises(InvalidMessage):
         client.bus.delivery("nonsense")
+
+
+def test_a_broadcast_that_was_shed_does_not_pass_as_delivered(client: Client) -> None:
+    """It has no receivers, like one without any agent."""
+    client.bus.add_group(ConsumerGroup("@ada"))
+    client.bus.set_channel_capacity("**", max_entries=1, max_bytes=10**6)
+    client.bus.broadcast("first")
+
+    with pytest.raises(ChannelFull):
+        client.bus.broadcast("stop", on_full="shed", wait=60)
