@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from hashlib import blake2b, sha256
-from typing import Final
+from typing import Final, NamedTuple
 
 _encode: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
@@ -25,3 +25,10 @@ def digest(*values: object) -> str:
     except (TypeError, ValueError, RecursionError):
         text = ""  # the call that sends it refuses it, and says why
     return blake2b(text.encode(), digest_size=12).hexdigest()
+
+
+class OnceFor(NamedTuple):
+    """A value for `once=` by which a message is remembered while a handler can run again."""
+
+    owner: str
+    """The id of a task, or `MessageClaim.nonce_owner`."""

@@ -7,6 +7,7 @@ from typing import Any, Final
 from coordq.errors import HopLimitExceeded
 
 MAX_HOPS: Final = 100
+MAX_HOPS_RANGE: Final = (1, 1_000_000)
 VIA_MAX: Final = 200
 """The maximum length of `Message.via`, as of other texts in an envelope."""
 

@@ -132,8 +132,16 @@ def subscribe(shard: int, group: ConsumerGroup, *, only_new: bool = False) -> Ca
 
     only_new: do not change a group that exists. True if the group is now as requested.
     """
+    usual = ConsumerGroup(group.name)
+    named = explicit_settings(
+        {
+            option: value
+            for option, field in _FIELDS.items()
+            if (value := getattr(group, field)) != getattr(usual, field)
+        }
+    )
     args = (group.name, group.text(), int(group.wants_events), int(only_new))
-    return Call("bus/subscribe", shard, args, lambda reply: reply == 1)
+    return Call("bus/subscribe", shard, (*args, *named), lambda reply: reply == 1)
 
 
 def unsubscribe(shard: int, name: str) -> Call[bool]:

@@ -32,19 +32,25 @@ class GroupVersion(NamedTuple):
     group: str
     id: str
     text: str
-    """Two lines: the settings of the group, and its listeners as JSON."""
+    """Three lines: the settings of the group, its listeners as JSON, which settings they name."""
 
 
-def group_version(group: ConsumerGroup, listeners: Sequence[RegisteredListener]) -> GroupVersion:
-    """The version of a group that has these settings and listeners."""
-    text = f"{group.text()}\n{json.dumps(listeners, separators=(',', ':'))}"
+def group_version(
+    group: ConsumerGroup, listeners: Sequence[RegisteredListener], named: Sequence[int] = ()
+) -> GroupVersion:
+    """The version of a group that has these settings and listeners. named: `explicit_settings`."""
+    text = f"{group.text()}\n{json.dumps(listeners, separators=(',', ':'))}\n"
+    text += "".join(map(str, named))
     return GroupVersion(group.name, short_hash(text.encode()), text)
 
 
 def register_listeners(
     shard: int, worker: str, version: GroupVersion, action: Literal["join", "renew", "leave"]
 ) -> Call[int]:
-    """Start, renew or end a worker's membership of a group. Every shard needs the call."""
+    """Start, renew or end a worker's membership of a group. Every shard needs the call.
+
+    Returns the `max_deliveries` for listeners that name none; 0: their default.
+    """
     return Call("bus/register_listeners", shard, (action, worker, *version), int)
 
 
@@ -79,7 +85,7 @@ def _read_versions(reply: Any) -> list[list[RegisteredListener]]:
             versions.append(
                 [
                     RegisteredListener(str(route), str(kind), tuple(map(str, patterns)))
-                    for route, kind, patterns in read_json(text.partition(b"\n")[2])
+                    for route, kind, patterns in read_json(text.split(b"\n")[1])
                 ]
             )
     return versions

@@ -67,3 +67,13 @@ def publish(
         return replies
 
     return Call("bus/publish", shard, tuple(args), read)
+
+
+def find_channel_cycle(source: str, target: str) -> Call[bool]:
+    """Record that a listener of `source` waits for room in `target`. True if that is a cycle."""
+    return Call("bus/find_channel_cycle", 0, (source, target), bool)
+
+
+def expire_nonces(shard: int, owners: Sequence[str]) -> Call[int]:
+    """Let the nonces of up to 500 handled messages expire in five minutes."""
+    return Call("bus/expire_nonces", shard, tuple(owners), int)

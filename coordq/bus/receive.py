@@ -79,7 +79,8 @@ class Settlement:
     verdict: str
     """a (acknowledged), n (rejected), r (returned, which is no delivery) or d (dead letter).
 
-    Workers also use p (returned and deferred for a listener) and s (a suspect begins to run).
+    Workers also use p (returned and deferred for a listener), s (a suspect begins to run) and
+    x (dropped, with a reason).
     """
     group: str
     place: str
@@ -116,6 +117,7 @@ def ack_and_receive(
     listener_limits: ListenerLimits | None = None,
     interrupt_wait: bool = False,
     prefetch: bool = False,
+    hold_ms: int = 0,
 ) -> Call[ReceiveResult]:
     """Settle messages, and receive up to `limit` (0 to 500) new ones for some groups.
 
@@ -123,6 +125,7 @@ def ack_and_receive(
     this is its first call; then messages that an earlier process of that name held are redelivered
     at once.
     prefetch: the messages may wait for a handler, see `ReceivedEntry.counted`.
+    hold_ms: a worker holds them for so long at least, whatever the visibility time is.
     nonce: new for every call, and the same if a call is repeated.
     listener_limits: given by workers, for all groups. interrupt_wait: wake that worker's waiter.
     """
@@ -133,7 +136,7 @@ def ack_and_receive(
         consumer,
         nonce,
         min(limit, BATCH_MAX),
-        f"{is_first_call:d}p" if prefetch else int(is_first_call),
+        f"{is_first_call:d}p" if prefetch else f"{is_first_call:d}{hold_ms}",
         "\n".join(lines),
     ]
     for each in settlements:
@@ -203,14 +206,16 @@ def _with_details(given: ReceivedEntry, details: bytes) -> ReceivedEntry:
     return given._replace(expires_ms=expires_ms, channel=channel)
 
 
-def extend_consumer(shard: int, consumer: str, *, keep_s: float) -> Call[int]:
+def extend_consumer(shard: int, consumer: str, *, keep_s: float, hold_ms: int = 0) -> Call[int]:
     """Extend all messages that a consumer holds. keep_s: its longest visibility time."""
-    return Call("bus/extend_consumer", shard, (consumer, round(keep_s * 1000)), int)
+    return Call("bus/extend_consumer", shard, (consumer, round(keep_s * 1000), hold_ms), int)
 
 
-def extend_visibility(shard: int, consumer: str, held: Sequence[ReceivedEntry]) -> Call[int]:
+def extend_visibility(
+    shard: int, consumer: str, held: Sequence[ReceivedEntry], *, hold_ms: int = 0
+) -> Call[int]:
     """Extend the visibility time of messages. Returns how many this consumer still holds."""
-    args: list[Argument] = [consumer]
+    args: list[Argument] = [consumer, hold_ms]
     for each in settle_all("a", held):
         args += (each.group, each.place, len(each.entries), *(entry for entry, _ in each.entries))
     return Call("bus/extend_visibility", shard, tuple(args), int)

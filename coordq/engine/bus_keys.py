@@ -138,6 +138,21 @@ def older_delivery_log(root: str) -> str:
     return f"{root}bus:delivery-log:older"
 
 
+def explicit_settings(root: str) -> str:
+    """The settings that were named for each group, which listeners keep: HASH."""
+    return f"{root}bus:explicit-settings"
+
+
+def room_waits(root: str, channel: str) -> str:
+    """The full channels for which the listeners of a channel wait: ZSET, expires."""
+    return f"{root}bus:room-waits:{channel}"
+
+
+def listener_nonces(root: str, owner: str) -> str:
+    """What a listener has published for one message, for its later runs: HASH, expires."""
+    return f"{root}bus:listener-nonces:{owner}"
+
+
 def call_nonce(root: str, nonce: str) -> str:
     """The reply of a call, for repeated calls: STRING, expires."""
     return f"{root}bus:call-nonce:{nonce}"

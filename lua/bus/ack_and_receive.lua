@@ -7,13 +7,14 @@ ARGV[1]  consumer  its name, the same after a restart
 ARGV[2]  nonce     new for every call, the same when a call is repeated after a lost reply
 ARGV[3]  want      how many messages at most, 0 to 500
 ARGV[4]  join      1 for the first call of a process: what its predecessor held is delivered again at once; else
-                   0. Followed by p when the consumer prefetches, see below
+                   0. Followed by p when the consumer prefetches, see below, or by the milliseconds for which a worker
+                   holds messages at least, because it extends them no sooner
 ARGV[5]  groups    "group group ...": whose messages it wants, in order of preference. A worker adds lines: 1 to
                    interrupt its own wait for markers, else 0; then for each group "<want> <route> <want> ...": how
                    many messages at most, and how many deferred ones for each listener (see lib/listener_delivery)
 ARGV[6...]         settled messages, for one group and stream each:
          verdict   a acknowledged | n not acknowledged | r returned unhandled, which does not count as a
-                   delivery | d dead letter | p returned and deferred | s a suspect begins to run alone
+                   delivery | d dead letter | x dropped | p returned and deferred | s a suspect begins to run alone
          group, stream   a stream is <lane><channel>, see lib/channel
          how       a: bytes of h and b of all of them; else "<delay_ms> <reason>": n: how long until it is
                    delivered again; d, and n after the last delivery: why it is a dead letter; p: "<route> <tried>"
@@ -49,6 +50,7 @@ local REMEMBERED_MS, WANT_MAX, NOBODY = 60000, 500, '-'
 local consumer, left = ARGV[1], tonumber(ARGV[3])
 local batches, receipts = {}, { ARGV[2] }
 local group_names, interrupt, limits = string.match(ARGV[5], '^([^\n]*)\n?(%d?)(.*)$')
+local expired_left = 200 -- with so many expired messages a call has done enough
 local is_worker = interrupt ~= ''
 local PREFETCH_MS, joins, prefetches = 100, string.sub(ARGV[4], 1, 1) == '1', string.sub(ARGV[4], 2) == 'p'
 
@@ -114,7 +116,8 @@ end
 -- nothing else that the consumer holds is between these. deliveries: how many they had before; nil: none.
 local function hold_entries(group, settings, stream, entries, deliveries)
   local MANY, LONG = 24, string.rep('-', 65)
-  local args, prefix, moment = {}, stream .. ' ', string.format('%.0f', now + settings.visibility)
+  local hold_ms = math.max(settings.visibility, tonumber(string.sub(ARGV[4], 2)) or 0)
+  local args, prefix, moment = {}, stream .. ' ', string.format('%.0f', now + hold_ms)
   for i, entry in ipairs(entries) do args[2 * i - 1], args[2 * i] = moment, prefix .. entry[1] end
   local held = KEYS[1] .. 'bus:in-flight:' .. group
   if #entries < MANY then
@@ -146,6 +149,7 @@ local function drop_expired(group, stream, entries)
     if #entry[2] > 4 and is_expired(entry[2]) then expired[#expired + 1] = entry end
   end
   if #expired == 0 then return entries end
+  expired_left = expired_left - #expired
   for _, entry in ipairs(entries) do
     if not is_expired(entry[2]) then remaining[#remaining + 1] = entry end
   end
@@ -200,7 +204,7 @@ end
 -- Delivers new messages of all lanes up to `lane_end`; streams take turns.
 local function read_unread(group, settings, lane_end)
   local PAGE, TURN = 8, 32
-  while left > 0 do
+  while left > 0 and expired_left > 0 do
     local streams = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'bus:unread-index:' .. group, '-inf', lane_end, 'LIMIT', 0,
       PAGE)
     if #streams == 0 then return end
@@ -214,7 +218,7 @@ end
 local function postpone(group, settings, member, holder, note)
   local DEFERRED_MS, moment = 10000, 0
   if holder ~= NOBODY then
-    moment = (tonumber(redis.call('GET', KEYS[1] .. 'bus:consumer-extended:' .. holder) or 0) or 0) + settings.visibility
+    moment = extended_until(holder, settings)
   elseif note.route ~= '' and string.find(limits, ' ' .. note.route .. ' ', 1, true)
     and redis.call('ZSCORE', deferred_key(group, note.route), member) then
     moment = now + DEFERRED_MS
@@ -281,11 +285,12 @@ local function get_event_reader()
   return read_events
 end
 
--- Makes all that a consumer of this name held due at once: it has crashed and joined again.
+-- Makes all that a consumer of this name held due at once: it has crashed and joined again. Its streams are
+-- found among the messages that are due last; what that misses is due after its visibility time.
 local function release_previous(group)
   local held, streams = KEYS[1] .. 'bus:in-flight:' .. group, {}
   redis.call('HSET', KEYS[1] .. 'bus:consumers:' .. group, consumer, string.format('%.0f', now))
-  for _, member in ipairs(redis.call('ZRANGE', held, 0, -1)) do
+  for _, member in ipairs(redis.call('ZRANGE', held, -2000, -1)) do
     streams[string.match(member, '^[^ ]+')] = true
   end
   for stream in pairs(streams) do
@@ -340,6 +345,7 @@ local function return_message(verdict, group, stream, how, id, attempt)
   if pending_entry[4] ~= attempt and not (verdict == 'r' and pending_entry[4] == attempt - 1) then return end
   local key, member, moment = stream_key(stream), stream .. ' ' .. id, string.format('%.0f', now + delay)
   if verdict == 's' then return begin_suspect(group, member) end
+  if verdict == 'x' then return drop_held(group, stream, id, reason) end
   if verdict == 'r' or verdict == 'p' then
     redis.call('XCLAIM', key, group, NOBODY, 0, id, 'RETRYCOUNT', attempt - 1, 'JUSTID')
     redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, delay == '0' and due_in_order(id) or moment, member)
@@ -447,7 +453,7 @@ end
 
 -- Returns when the next held message is due, and whether there is more; then it also wakes another consumer.
 local function plan_next(groups)
-  local more, due = 0, nil
+  local more, due = expired_left > 0 and 0 or 1, nil
   for _, group in ipairs(groups) do
     if group.stale ~= false then refresh(group) end
     if group.head and (left <= 0 or group.left <= 0) then add_markers(group.name, 1) end

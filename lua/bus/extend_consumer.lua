@@ -5,16 +5,17 @@ KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  consumer  a worker's child that is alive, but cannot extend them itself
 ARGV[2]  keep_ms   the longest visibility time of its groups
+ARGV[3]  hold_ms   for so long at least, whatever the visibility time of a group is
 
 Returns  1
 
-STRING bus:consumer-extended:<consumer> has the time of the call. bus/ack_and_receive reads it before it takes a message
-away from that consumer.
+STRING bus:consumer-extended:<consumer> has the time of the call, and hold_ms. bus/ack_and_receive reads it before it
+takes a message away from that consumer.
 ]]
 -- first, as Redis allows it at maxmemory
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/clock
 local moment = string.format('%.0f', now)
 redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', moment, ARGV[1])
-redis.call('SET', KEYS[1] .. 'bus:consumer-extended:' .. ARGV[1], moment, 'PX', ARGV[2])
+redis.call('SET', KEYS[1] .. 'bus:consumer-extended:' .. ARGV[1], moment .. ' ' .. ARGV[3], 'PX', ARGV[2])
 return 1

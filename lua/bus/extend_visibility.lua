@@ -4,7 +4,8 @@ bus/extend_visibility: keeps messages that are still being handled for another v
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  consumer  that holds them
-ARGV[2...]         of one group and stream each:
+ARGV[2]  hold_ms   for so long at least, whatever the visibility time of the group is
+ARGV[3...]         of one group and stream each:
          group, stream
          amount    how many ids follow, 1 to 500
 
@@ -15,7 +16,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/channel
 --- @include lib/group
 --- @include lib/acknowledge
-local consumer, held, at = ARGV[1], 0, 2
+local consumer, held, at = ARGV[1], 0, 3
 
 local function extend(group, stream, id, moment)
   local pending = redis.pcall('XPENDING', stream_key(stream), group, id, id, 1)
@@ -29,8 +30,9 @@ redis.call('ZADD', KEYS[1] .. 'bus:consumer-heartbeats', string.format('%.0f', n
 while at <= #ARGV do
   local group, stream, amount = ARGV[at], ARGV[at + 1], tonumber(ARGV[at + 2])
   local settings = get_group_settings(group)
+  local moment = settings and string.format('%.0f', now + math.max(settings.visibility, tonumber(ARGV[2])))
   for i = at + 3, at + 2 + amount do
-    if settings then held = held + extend(group, stream, ARGV[i], string.format('%.0f', now + settings.visibility)) end
+    if settings then held = held + extend(group, stream, ARGV[i], moment) end
   end
   at = at + 3 + amount
 end

@@ -10,6 +10,8 @@ ARGV[3...]         up to 500 groups
 Returns  {group, consumer, deliveries, ...}; consumer: the one that holds it, "" when it waits for one
 ]]
 --- @include lib/clock
+--- @include lib/group
+--- @include lib/listener_delivery
 --- @include lib/unread_groups
 local key, id, reply, unread = KEYS[1] .. 'bus:s:' .. ARGV[1], ARGV[2], {}, {}
 if not redis.call('XRANGE', key, id, id)[1] then return reply end
@@ -19,7 +21,8 @@ for i = 3, #ARGV do
   local pending = not unread[group] and redis.pcall('XPENDING', key, group, id, id, 1)[1]
   if pending and pending[2] ~= '-' then
     local due = redis.call('ZSCORE', KEYS[1] .. 'bus:in-flight:' .. group, ARGV[1] .. ' ' .. id)
-    if tonumber(due or 0) > now then consumer = pending[2] end
+    local settings = get_group_settings(group)
+    if tonumber(due or 0) > now or settings and extended_until(pending[2], settings) > now then consumer = pending[2] end
   end
   if pending or unread[group] then
     reply[#reply + 1], reply[#reply + 2], reply[#reply + 3] = group, consumer, pending and pending[4] or 0

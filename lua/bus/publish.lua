@@ -4,7 +4,8 @@ bus/publish: publishes up to 500 messages of one shard, to any channels.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  nonce     new for every call, the same when a call is repeated after a lost reply; one that begins
-                   with ! is remembered for five minutes, for callers that may repeat it much later
+                   with ! is remembered for five minutes, for callers that may repeat it much later;
+                   "!<message id>:<channel> <owner>" for longer, see lib/handler_nonces
 ARGV[2]  mode      wait | reject | shed | loop: what happens to messages that find no room, see below
 ARGV[3...]         batches for one channel and lane, each:
          channel   a topic, @<agent>, *, ~<session> or !<group>
@@ -27,15 +28,18 @@ Groups that are gone keep no channel full: see lib/drop_inactive_groups.
 --- @include lib/group
 --- @include lib/match_groups
 --- @include lib/delivery_log
+--- @include lib/dead_letter_message
+--- @include lib/handler_nonces
 local REMEMBERED_MS = string.sub(ARGV[1], 1, 1) == '!' and 300000 or 60000
+local message_id, owner = string.match(ARGV[1], '^!(%w+):%S+ (%S+)$')
 local previous = redis.call('GET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1])
+  or owner and redis.call('HGET', nonces_key(owner), 'm:' .. message_id)
 if previous then return previous end
 local version = redis.call('GET', KEYS[1] .. 'bus:version') or '0'
 local mode, full, evict = ARGV[2], {}, nil
 local used_channels, moment = {}, string.format('%.0f', now) -- channels, and when
 
 local function get_eviction()
---- @include lib/dead_letter_message
 --- @include lib/evict_messages
   return evict_low
 end
@@ -134,5 +138,7 @@ write_channels()
 write_counters()
 reply = table.concat(reply, ' ')
 -- a call that did nothing may be repeated: there may be room by then, or a group
-if #used_channels > 0 then redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1], reply, 'PX', REMEMBERED_MS) end
+if #used_channels > 0 and not (owner and save_handler_nonce(owner, message_id, reply)) then
+  redis.call('SET', KEYS[1] .. 'bus:call-nonce:' .. ARGV[1], reply, 'PX', REMEMBERED_MS)
+end
 return reply

@@ -10,11 +10,15 @@ ARGV[4]  version   a hash of the text
 ARGV[5]  text      settings and listeners, see lib/group_versions
 ARGV[6...]         for a subscription that joins: the positions of the settings that it names, from 1
 
-Returns  1
+Returns  the max_deliveries that was named for the group itself (see lib/save_group); 0 without one, and for leave
 
-The group gets the patterns of all versions, and the largest of their settings. A version is removed 30 s after its last
+The group gets the patterns of all versions, and the largest of their settings; but their defaults replace no setting
+that was named for the group.
+
+A version is removed 30 s after its last
 renewal, or 5 s after its last worker has left: by a worker that has renewed in time itself, so that an outage of Redis
-removes nothing. A worker that joins after all others have left replaces their versions at once.
+removes nothing. A worker that is late gives the others 15 s to renew, too.
+A worker that joins after all others have left replaces their versions at once.
 
 A subscription is a member without listeners. It adds patterns, changes only the settings that it names, and does not
 bring a deleted group back by a renewal.
@@ -25,7 +29,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/group
 --- @include lib/group_versions
 --- @include lib/save_group
-local RESTART_MS, KEEP_MS, PAGE = 5000, 86400000, 100
+local RESTART_MS, KEEP_MS, PAGE, LATE = 5000, 86400000, 100, '+'
 local action, worker, group = ARGV[1], ARGV[2], ARGV[3]
 local versions_key, members = KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARGV[4])
 local is_subscription = not has_listeners(ARGV[5])
@@ -50,6 +54,9 @@ local function remove_ended()
       removed = true
     elseif version.id ~= ARGV[4] then
       texts[#texts + 1] = version.text
+      if action == 'renew' and not in_time and not version.left then
+        redis.call('ZADD', members_key(group, version.id), string.format('%.0f', now + LEASE_MS / 2), LATE)
+      end
     end
   end
   return texts, removed
@@ -72,6 +79,15 @@ local function is_valid(line)
     and not string.find(line, ' ' .. string.rep('%S', 201))
 end
 
+-- Sets the numbers that were named for the group, and by no listener.
+local function replace_defaults(numbers, texts)
+  local named = get_explicit_settings(group)
+  for _, text in ipairs(texts) do
+    for at in string.gmatch(string.match(text, '\n(%d*)$') or '', '%d') do named[tonumber(at)] = nil end
+  end
+  for at, value in pairs(named) do numbers[at] = value end
+end
+
 -- Returns the settings that suit all versions, and whether they include events.
 local function merge(texts)
   local numbers, patterns, seen = { 0, 0, 0, 0, 0, 0 }, {}, {}
@@ -87,7 +103,7 @@ local function merge(texts)
       end
     end
   end
-  if is_subscription then keep_settings(numbers) end
+  if is_subscription then keep_settings(numbers) else replace_defaults(numbers, texts) end
   return string.format('%.0f %.0f %.0f %.0f %.0f %.0f', unpack(numbers)) .. table.concat(patterns), numbers[6] == 1
 end
 
@@ -103,9 +119,10 @@ end
 
 if action == 'leave' then
   if redis.call('ZREM', members, worker) == 1 then add_member(LEFT, RESTART_MS) end
-  return 1
+  return 0
 end
-if is_subscription and action == 'renew' and not get_group_settings(group) then return 1 end
+if is_subscription and action == 'renew' and not get_group_settings(group) then return 0 end
+if #ARGV > 5 then save_explicit_settings(group, get_explicit_settings(group), ARGV[5], { unpack(ARGV, 6) }) end
 local texts, removed = remove_ended()
 add_member(worker, LEASE_MS)
 local added = redis.call('HSET', versions_key, ARGV[4], ARGV[5]) == 1
@@ -114,4 +131,4 @@ if action == 'join' or added or removed or lacks_own_patterns() then
   texts[#texts + 1] = ARGV[5]
   save_group(group, merge(texts))
 end
-return 1
+return get_explicit_settings(group)[2] or 0

@@ -7,15 +7,29 @@ ARGV[1]  group     its name; @<agent> is the group of an agent's mailbox
 ARGV[2]  settings  see lib/group
 ARGV[3]  events    1 when it subscribes to events, too
 ARGV[4]  only_new  1: a group that exists is not changed
+ARGV[5...]         the positions of the settings that are no defaults, from 1
 
 Returns  1 when it has these settings now, 0 when it exists with others and was not changed
 
-It gets what is published from now on. bus/cleanup drops messages that it no longer subscribes to.
+It gets what is published from now on. It keeps the patterns of its live members. bus/cleanup makes dead letters of
+messages that it no longer subscribes to.
 ]]
+--- @include lib/clock
+--- @include lib/group_versions
 --- @include lib/save_group
 local group, settings = ARGV[1], ARGV[2]
 local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
-if before == settings then return 1 end
-if before and ARGV[4] == '1' then return 0 end
-save_group(group, settings, ARGV[3] == '1')
+if before and ARGV[4] == '1' then return before == settings and 1 or 0 end
+local FORM, wants_events = '^(%d+ %d+ %d %d %d+ )(%d)([^\n]*)', ARGV[3] == '1'
+for _, version in ipairs(read_versions(group)) do
+  local _, events, patterns = string.match(version.live and version.text or '', FORM)
+  if events == '1' then wants_events, settings = true, string.gsub(settings, FORM, '%11%3') end
+  for pattern in string.gmatch(patterns or '', ' [%w_.*-]+') do
+    if not string.find(select(3, string.match(settings, FORM)) .. ' ', pattern .. ' ', 1, true) then
+      settings = settings .. pattern
+    end
+  end
+end
+save_group(group, settings, wants_events)
+save_explicit_settings(group, {}, settings, { unpack(ARGV, 5) })
 return 1

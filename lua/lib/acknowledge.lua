@@ -49,7 +49,18 @@ local function dead_letter_held(group, stream, id, attempts, reason, fields)
   if entry and string.sub(stream, 1, 1) ~= 'e' then
     add_dead_letter(group, string.sub(stream, 2), string.sub(stream, 1, 1), reason, attempts, entry)
     log_deliveries('dead', stream, group, { id }, { entry[2] }, reason)
+    if is_session(stream) and string.find(entry[2], ',"r":"', 1, true) then -- a question, see lib/session
+      redis.call('HSETNX', KEYS[1] .. 'bus:turn-nonces:' .. string.sub(stream, 3), '?' .. string.sub(entry[2], 7, 28), 'failed')
+    end
   end
   redis.pcall('XACK', stream_key(stream), group, id)
   release_messages(group, stream, { id }, entry and tostring(size_of(entry)) or '0')
+end
+
+-- Ends the delivery of an entry that a group holds, without an acknowledgement and without a dead letter.
+local function drop_held(group, stream, id, reason)
+  local entry = (redis.call('XRANGE', stream_key(stream), id, id)[1] or {})[2] or {}
+  log_deliveries('dropped', stream, group, { id }, { entry[2] or '' }, reason)
+  redis.call('XACK', stream_key(stream), group, id)
+  release_messages(group, stream, { id }, tostring(size_of(entry)))
 end

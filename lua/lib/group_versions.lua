@@ -1,10 +1,10 @@
 --[[
 lib/group_versions: reads which versions of the code the workers of a consumer group run.
 
-HASH bus:group-versions:<group>: version -> its settings (see lib/group), a newline, its listeners as JSON; for a
-  subscription only the settings
+HASH bus:group-versions:<group>: version -> its settings (see lib/group), a newline, its listeners as JSON, a newline,
+  the positions of the settings that they name, as digits; for a subscription only the settings
 ZSET bus:group-members:<group>|<version>: worker -> until when it counts as live, in milliseconds. The member - stands
-  for those that have just left, and may be restarting.
+  for those that have just left, and may be restarting; + for those that may be late after an outage.
 Both expire a day after the last call of bus/register_listeners.
 ]]
 local LEFT, LEASE_MS = '-', 30000

@@ -47,6 +47,12 @@ local function defer(group, member, target)
   add_expiring_marker(group .. '|' .. note.route)
 end
 
+-- Returns until when bus/extend_consumer has extended the messages of a consumer; 0 if it has not.
+local function extended_until(holder, settings)
+  local at, hold_ms = string.match(redis.call('GET', KEYS[1] .. 'bus:consumer-extended:' .. holder) or '', '^(%d+) (%d+)$')
+  return at and tonumber(at) + math.max(settings.visibility, tonumber(hold_ms)) or 0
+end
+
 local function begin_suspect(group, member)
   local note = read_note(group, member)
   note.state = 'r'

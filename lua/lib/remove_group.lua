@@ -7,6 +7,7 @@ so that new messages are counted correctly; then the event bus-group-dropped say
 local function remove_group(group, why)
   if redis.call('HDEL', KEYS[1] .. 'bus:groups', group) == 0 then return 0 end
   redis.call('HDEL', KEYS[1] .. 'bus:patterns', group)
+  redis.call('HDEL', KEYS[1] .. 'bus:explicit-settings', group)
   redis.call('UNLINK', KEYS[1] .. 'bus:group-versions:' .. group)
   redis.call('HSET', KEYS[1] .. 'bus:removed-groups', group, why)
   redis.call('INCR', KEYS[1] .. 'bus:version')

@@ -9,7 +9,7 @@ waited for as long as it can run again, because each run asks for them again.
   HASH spawned:<id>    see lib/spawn; while its children are being cancelled, cancel_at and cancel_until are
                        positions in needs:<id>
 
-Flags of a record: r needed-by:<id> exists; d it has spawned or waited for tasks; p it was purged, and is deleted as
+Flags of a record: r needed-by:<id> exists; d it has spawned, waited or published; p it was purged, and is deleted as
 soon as it is not needed; c it was cancelled with the task that spawned it; e it was purged or has expired, and has
 released what it needed: others may still read its outcome, but it cannot be requeued.
 

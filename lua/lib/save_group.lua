@@ -1,6 +1,27 @@
 --[[
 lib/save_group: creates a consumer group, or changes its settings and patterns.
+
+HASH bus:explicit-settings: group -> "<position>=<value> ...": the settings that a subscription or bus/subscribe has named,
+by their position in lib/group. Listeners use them instead of their defaults. They are removed with the group.
 ]]
+local function get_explicit_settings(group)
+  local named, LEAST, MOST = {}, { 100, 1, 0, 0, 0 }, { 86400000, 1000, 1, 1, 315360000000 }
+  for at, value in string.gmatch(redis.call('HGET', KEYS[1] .. 'bus:explicit-settings', group) or '', '([1-5])=(%d+)') do
+    local position, number = tonumber(at), tonumber(value)
+    if number >= LEAST[position] and number <= MOST[position] then named[position] = number end
+  end
+  return named
+end
+
+-- Stores `named`, together with the values that `settings` has at these positions.
+local function save_explicit_settings(group, named, settings, positions)
+  local values, words = { string.match(settings, '^(%d+) (%d+) (%d) (%d) (%d+) ') }, {}
+  for _, at in ipairs(positions) do named[tonumber(at)] = tonumber(values[tonumber(at)]) end
+  for at, value in pairs(named) do words[#words + 1] = string.format('%d=%.0f', at, value) end
+  if #words == 0 then return redis.call('HDEL', KEYS[1] .. 'bus:explicit-settings', group) end
+  redis.call('HSET', KEYS[1] .. 'bus:explicit-settings', group, table.concat(words, ' '))
+end
+
 local function save_group(group, settings, wants_events)
   local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
   if before == settings then return end

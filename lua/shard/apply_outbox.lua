@@ -81,6 +81,12 @@ function handlers.forget(holder)
   get_retention().review(holder)
 end
 
+-- See lib/handler_nonces. The review answers with `forget` if the task has ended meanwhile.
+function handlers.published(id, message_id)
+  get_retention().need(load_record(id) or { id = id, flags = 'd' }, message_id, false)
+  get_retention().review(id)
+end
+
 function handlers.spawning(parent) redis.call('HSET', KEYS[1] .. 'spawned:' .. parent, 'parent', 'running') end
 
 handlers['cancel-child'] = function(id, parent)

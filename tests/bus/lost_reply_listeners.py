@@ -12,6 +12,7 @@ from coordq.bus.listener_registry import (
     register_listeners,
     renew_listeners,
 )
+from coordq.bus.publish import expire_nonces, find_channel_cycle
 from coordq.bus.receive import ReceiveResult, ack_and_receive, extend_consumer, settle_all
 from coordq.engine import bus_keys
 from coordq.engine.call import Call
@@ -80,3 +81,27 @@ def defer_and_receive_message(bus: BusShard) -> tuple[Call[Any], Check]:
     return ack_and_receive(
         0, "w/0", ["g"], limit=1, nonce="2", settlements=deferred, listener_limits=limits
     ), check
+
+
+@case
+def close_cycle_of_channels(bus: BusShard) -> tuple[Call[Any], Check]:
+    """A line of full channels is no cycle before its last waits for its first."""
+    assert not any(bus.run(find_channel_cycle(*pair)) for pair in (("b", "c"), ("a", "b")))
+
+    def check(found: Any) -> None:
+        assert found
+        assert bus.execute("PTTL", bus_keys.room_waits(bus.root, "c")) != -1
+
+    return find_channel_cycle("c", "a"), check
+
+
+@case
+def expire_nonces_of_listener(bus: BusShard) -> tuple[Call[Any], Check]:
+    """They are kept for five more minutes."""
+    key = bus_keys.listener_nonces(bus.root, "=a")
+    bus.execute("HSET", key, "m:1", "1 1")
+
+    def check(_: int) -> None:
+        assert 0 < bus.execute("TTL", key) <= 300
+
+    return expire_nonces(0, ["=a"]), check

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -15,9 +16,10 @@ from coordq.bus.listener_registry import (
     register_listeners,
     renew_listeners,
 )
-from coordq.bus.receive import CRASHED, SUSPECT, ReceivedEntry
+from coordq.bus.receive import CRASHED, SUSPECT, ReceivedEntry, extend_consumer, extend_visibility
 from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
 
@@ -142,3 +144,80 @@ def test_only_messages_that_crash_alone_are_blamed(bus: BusShard, deliveries: in
 
     assert blamed == poison
     assert bus.counters("g")["handled"] == 30
+
+
+def test_messages_of_a_version_that_is_gone_become_dead_letters(bus: BusShard) -> None:
+    """It may come back after a rollback, and then they can be requeued."""
+    register(bus, "old", "join", "a")
+    register(bus, "new", "join", "a", "b")
+    bus.publish("b", 1, 2, 3)
+    bus.settle("p", *take(bus, old=1), delay_ms=60_000, reason="new old")
+    for _ in range(8):
+        bus.pass_time(5000)
+        register(bus, "old", "renew", "a")
+
+    bus.cleanup()
+
+    assert [one.reason.split(":")[0] for one in bus.dead_letters()] == ["unsubscribed"] * 3
+    assert not list(bus.keys_of_shard("bus:delivery-notes:*"))
+
+
+def test_versions_still_count_after_an_outage(bus: BusShard) -> None:
+    """The worker that is back first must not give up what only the other one knows."""
+    register(bus, "old", "join", "a")
+    register(bus, "new", "join", "a", "b")
+    bus.pass_time(600_000)
+    assert len(bus.run(get_listeners(0, "g"))) == 2
+
+    register(bus, "old", "renew", "a")
+
+    assert len(bus.run(get_listeners(0, "g"))) == 2
+
+
+def test_a_change_of_a_group_keeps_the_topics_of_live_members(bus: BusShard) -> None:
+    """A script that sets up groups may be older than the workers."""
+    register(bus, "w", "join", "a", "task.failed")
+
+    bus.new_group("g", "a", "b")
+
+    assert topics(bus) == {"a", "b", "task.failed"}
+
+
+def test_listeners_change_only_the_settings_that_they_name(bus: BusShard) -> None:
+    """And when a later version names one no more, the group has its own again."""
+    own = ConsumerGroup("g", ("t",), visibility_s=2, max_deliveries=20, ordered=True, abandon_s=0)
+    bus.subscribe(own)
+    for named, expected in [((2,), replace(own, max_deliveries=5)), ((), own)]:
+        version = group_version(ConsumerGroup("g", ("t",)), [], named)
+        bus.run(register_listeners(0, "w", version, "join"))
+        bus.run(register_listeners(0, "w", version, "leave"))
+
+        assert (view := bus.group_view("g"))
+        assert view.group == expected
+
+
+def test_a_short_visibility_of_the_group_takes_nothing_from_a_worker(bus: BusShard) -> None:
+    """The worker extends its messages by its own timeout, and anybody may change the group's."""
+    bus.new_group("g", "t", visibility=0.1)
+    bus.publish("t", 1)
+    held = bus.receive("g", hold_ms=600_000).entries
+    for extension in (
+        extend_visibility(0, "r1", held, hold_ms=600_000),
+        extend_consumer(0, "r1", keep_s=600, hold_ms=600_000),
+        None,
+    ):
+        bus.pass_time(400_000)
+        assert not bus.receive("g", consumer="r2").entries
+        if extension:
+            bus.run(extension)
+
+
+def test_one_call_gives_up_a_limited_number_of_expired_messages(bus: BusShard) -> None:
+    """A mailbox may be full of old questions when its agent comes back."""
+    bus.new_group("g", "t")
+    bus.publish("t", *range(500), expires=0.001)
+    expired_ms = bus.now_ms() + 2
+    wait_until(lambda: bus.now_ms() > expired_ms, what="the expiry")
+
+    assert bus.receive("g", want=1).more
+    assert bus.count_messages("t") == 300

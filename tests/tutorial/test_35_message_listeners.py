@@ -291,7 +291,7 @@ def test_a_task_sends_messages_as_its_agent(client: Client) -> None:
 
 
 def test_a_handler_that_is_run_again_publishes_nothing_twice(client: Client) -> None:
-    """A retry within five minutes skips what says the same again, or has the same `key`."""
+    """A retry skips what says the same again, or has the same `key`."""
     with client.bus.subscribe("letters.once", "letters.then") as letters:
         client.bus.publish("unlucky", {})
 

@@ -8,19 +8,38 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
-from coordq.blocking_waits import current_message_claim, waiting
+from coordq.blocking_waits import current_claims, current_message_claim, waiting
 from coordq.bus.channel import check_channel, shard_of_channel
 from coordq.bus.message import EnvelopeTemplate, OutgoingMessage, new_template
-from coordq.bus.publish import BATCH_BYTES, BATCH_MAX, LOOP, MODES, ONCE, PublishReply, publish
+from coordq.bus.publish import (
+    BATCH_BYTES,
+    BATCH_MAX,
+    LOOP,
+    MODES,
+    ONCE,
+    PublishReply,
+    find_channel_cycle,
+    publish,
+)
 from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
 from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
 from coordq.clock import monotonic
+from coordq.content_hash import OnceFor
 from coordq.engine import bus_keys, keys
 from coordq.engine.call import Call, blocking
-from coordq.errors import AgentNotFound, ChannelFull, InvalidMessage, InvalidOption, InvalidTopic
-from coordq.hops import channels_passed
+from coordq.errors import (
+    AgentNotFound,
+    ChannelFull,
+    InvalidMessage,
+    InvalidOption,
+    InvalidTopic,
+    RedisUnreachable,
+    Refused,
+)
+from coordq.hops import MAX_HOPS, MAX_HOPS_RANGE, channels_passed, next_hop
 from coordq.ids import child_id, is_id, new_id
+from coordq.number_validation import whole
 
 TIMEOUT_S: Final = 30.0
 """How long a publisher waits for room by default."""
@@ -45,6 +64,8 @@ class OverflowPolicy:
     wait_s: float | None = TIMEOUT_S
     once: bool = False
     """Publishes nothing if a message with the same id was published in the last minutes."""
+    owner: str = ""
+    """With `once`: nor if this owner has published it at any time, see `OnceFor`."""
 
 
 def overflow_policy(on_full: object, timeout: object) -> OverflowPolicy:
@@ -58,6 +79,8 @@ def overflow_policy(on_full: object, timeout: object) -> OverflowPolicy:
 
 def publish_once(policy: OverflowPolicy, once: object, message_id: object) -> OverflowPolicy:
     """Checks `once`, which needs an id. Raises InvalidOption."""
+    if isinstance(once, OnceFor):
+        return replace(policy, once=True, owner=once.owner)
     if once is not True or message_id is None:
         raise InvalidOption(
             f"once={once!r}: give True or False, and with True also id=, the same each time.",
@@ -78,14 +101,16 @@ def new_message(
     message_id = fields.pop("id", None)
     if message_id is not None and (not isinstance(message_id, str) or not is_id(message_id)):
         raise InvalidMessage(f"id={message_id!r}: make ids with coordq.new_id().")
-    return _template(fields).encode_message(name, body, message_id or new_message_id(name, shards))
+    return _template(fields, name).encode_message(
+        name, body, message_id or new_message_id(name, shards)
+    )
 
 
 def new_messages(
     shards: int, items: Iterable[Item], envelope: dict[str, Any]
 ) -> list[OutgoingMessage]:
     """Builds the messages for `(channel, body)` or `(channel, body, envelope)` items."""
-    shared = None if "id" in envelope else _template(envelope)
+    shared = None if "id" in envelope else _template(envelope, "...")
     shard_by_channel: dict[Any, int] = {}
     messages = []
     for item in items:
@@ -114,7 +139,12 @@ def _check_channel(channel: object) -> str:
     return name
 
 
-def _template(fields: dict[str, Any]) -> EnvelopeTemplate:
+def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
+    """Encodes an envelope. In a listener it counts one more hop, with whichever client."""
+    if current_claims.get() and "hops" not in fields and (claim := current_message_claim()):
+        fields = dict(fields)
+        max_hops = whole("max_hops", fields.pop("max_hops", MAX_HOPS), *MAX_HOPS_RANGE)
+        fields |= next_hop(claim.message, to, max_hops)
     try:
         return new_template(**fields)
     except TypeError as error:
@@ -209,6 +239,8 @@ def _publish_batch(
     def send(mode: str) -> Operation[None]:
         some = [messages[at] for at in places]
         nonce = f"{ONCE}{some[0].id}:{some[0].channel}" if policy.once else uuid4().hex
+        if policy.owner:
+            nonce += f" {policy.owner}"
         done: list[PublishReply] = yield publish(where[1], some, mode=mode, nonce=nonce)
         replies.update(zip(places, done, strict=True))
         places[:] = [at for at in places if replies[at].full]
@@ -222,7 +254,10 @@ def _publish_batch(
     if places:
         with waiting():
             while places and (left_s := deadline - monotonic()) > 0:
-                yield _wait_for_room(*where, messages[places[0]], left_s)
+                if mode != LOOP and (yield from _waits_in_cycle(messages[places[0]].channel)):
+                    mode = LOOP
+                else:
+                    yield _wait_for_room(*where, messages[places[0]], left_s)
                 yield from send(mode)
     return replies
 
@@ -234,6 +269,17 @@ def _is_feedback_loop(channels: set[str]) -> bool:
     """
     claim = current_message_claim()
     return claim is not None and not channels.isdisjoint(channels_passed(claim.message))
+
+
+def _waits_in_cycle(channel: str) -> Operation[bool]:
+    """Whether the listeners of a full channel wait for the room that the caller's message takes."""
+    if (claim := current_message_claim()) is None:
+        return False
+    try:
+        found: bool = yield find_channel_cycle(claim.message.channel, channel)
+    except (Refused, RedisUnreachable):
+        return False  # there may be room all the same
+    return found
 
 
 def _wait_for_room(

@@ -28,6 +28,8 @@ class HeldMessages:
         self._shard = shard
         self._claim_table = claim_table
         self._visibility_s = visibility_s
+        self.hold_ms = round(visibility_s * 1000)
+        """Redis holds its messages so long at least, also if others give a group a shorter time."""
         self._entries: dict[int, ReceivedEntry] = {}
         """By object: an entry that comes twice is settled twice."""
         self._answered_s = clock.monotonic()
@@ -65,7 +67,9 @@ class HeldMessages:
             try:
                 if entries:
                     async with asyncio.timeout(pause_s):
-                        await engine.run(extend_visibility(self._shard, consumer, entries))
+                        await engine.run(
+                            extend_visibility(self._shard, consumer, entries, hold_ms=self.hold_ms)
+                        )
                 self._claim_table.mark_extended(self._shard, began)
             except (CoordqError, TimeoutError) as error:
                 why = str(error) or "no answer"

@@ -13,8 +13,13 @@ from functools import lru_cache
 from typing import Final, TypeVar
 
 from coordq import clock
-from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.listener_registry import RegisteredListener, get_listeners, group_version
+from coordq.bus.consumer_group import ConsumerGroup, explicit_settings
+from coordq.bus.listener_registry import (
+    GroupVersion,
+    RegisteredListener,
+    get_listeners,
+    group_version,
+)
 from coordq.bus.message import Message
 from coordq.engine.async_engine import AsyncEngine
 from coordq.runtime.executor.rerouter import listener_route
@@ -42,17 +47,28 @@ class ListenerGroups:
             self.listeners.setdefault(_group_name(one, process), []).append(one)
             self.routes[one.name] = listener_route(one)
         self.settings = [_group(name, members) for name, members in self.listeners.items()]
-        self.versions = [group_version(one, self._registered(one.name)) for one in self.settings]
+        self.versions = [self._version(one) for one in self.settings]
+        self.max_deliveries: dict[str, int] = {}
+        """By group: what was set for it when this child joined; 0: those of its listeners count."""
         self.own_listener = lru_cache(maxsize=4096)(self._own_listener)
         self._locks: dict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._live: dict[tuple[int, str], tuple[float, list[list[RegisteredListener]]]] = {}
         """By shard and group: when its versions were requested, and their listeners."""
 
-    def _registered(self, group: str) -> list[RegisteredListener]:
-        return [
+    def _version(self, group: ConsumerGroup) -> GroupVersion:
+        registered = [
             RegisteredListener(self.routes[one.name], one.kind, one.patterns)
-            for one in self.listeners[group]
+            for one in self.listeners[group.name]
         ]
+        return group_version(group, registered, explicit_settings(self._named(group.name)))
+
+    def _named(self, group: str) -> dict[str, object]:
+        return dict(item for one in self.listeners[group] for item in one.explicit_settings.items())
+
+    def adopt_max_deliveries(self, group: str, amount: int) -> None:
+        """Use what was set for a group, unless one of its listeners names its own."""
+        if "max_deliveries" not in self._named(group):
+            self.max_deliveries[group] = amount
 
     def _own_listener(self, group: str, channel: str, kind: str) -> Listener | None:
         """The listener of this child that takes a message of a group."""

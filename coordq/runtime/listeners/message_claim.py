@@ -14,7 +14,9 @@ from coordq.bus.question_cycle import HeldResource, order_resource, turn_resourc
 from coordq.bus.receive import EVENTS, ReceivedEntry
 from coordq.bus.session import reply_to
 from coordq.client.operations.sessions import SessionSpeaker
+from coordq.content_hash import digest
 from coordq.engine.call import Call
+from coordq.ids import shard_of
 from coordq.work import ambiguous_values
 from coordq.work.spec import TaskSpec
 
@@ -22,8 +24,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.listener import Listener
 
 _SPECS: Final = 1024
-_VERDICTS_BY_SEVERITY: Final = "adprn"
-"""The verdicts, the worst last: acknowledged, dead letter, deferred, released, to be retried."""
+_VERDICTS_BY_SEVERITY: Final = "axdprn"
+"""The worst comes last: acknowledged, dropped, dead letter, deferred, released, to be retried."""
 
 
 @lru_cache(maxsize=_SPECS)
@@ -67,10 +69,14 @@ class MessageClaim:
     key: str
     """Identifies this run among all of the process."""
     shard: int = 0
+    max_deliveries: int = 0
+    """Of its group; 0: those of the listener count."""
     waits: int = 0
     """For how many things its handler waits now; see `blocking_waits.waiting`."""
     replies: int = 0
     """How many replies were sent, partial ones included."""
+    published_shards: frozenset[int] = frozenset()
+    """Where this run has published."""
     answered: bool = False
     """The final reply was sent."""
     _speaker: SessionSpeaker | None = None
@@ -105,6 +111,16 @@ class MessageClaim:
         self.replies += 1
         self.answered = how != "part"
         return call
+
+    @property
+    def nonce_owner(self) -> str:
+        """Names what Redis remembers of the messages that all runs for this message publish."""
+        return f"={digest(self.handled_by, self.id)}"
+
+    def note_published(self, message_id: str) -> str:
+        """Note a message that the handler publishes. Returns `nonce_owner`; "" after its end."""
+        self.published_shards |= {shard_of(message_id)}
+        return self.nonce_owner if self.entry.left else ""
 
     def holds(self) -> list[HeldResource]:
         """The resources that this handler holds while it runs, for finding cycles of questions."""
@@ -159,7 +175,8 @@ class MessageClaim:
     @property
     def spec(self) -> TaskSpec:
         """The specification of a task with as many attempts as there are deliveries."""
-        spec = _spec(self.message.channel, self.listener.name, self.listener.max_deliveries)
+        deliveries = self.max_deliveries or self.listener.max_deliveries
+        spec = _spec(self.message.channel, self.listener.name, deliveries)
         readings = self.message.other_readings
         return replace(spec, headers={ambiguous_values.HEADER: readings}) if readings else spec
 

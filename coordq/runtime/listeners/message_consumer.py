@@ -28,6 +28,7 @@ from coordq.runtime.executor.task_runner import KILL_GRACE_S
 from coordq.runtime.listeners.dispatcher import MessageDispatcher
 from coordq.runtime.listeners.listener_groups import GAP_TOPIC, ListenerGroups
 from coordq.runtime.listeners.message_claim import MessageClaim, ReceivedEntryState, message_claim
+from coordq.runtime.listeners.nonce_expiry import NonceExpiry
 from coordq.runtime.listeners.shard_consumer import ShardConsumer
 from coordq.runtime.listeners.stand_ins import StandInTracker
 from coordq.runtime.worker.shared_claim_table import CounterField, SharedClaimTable
@@ -94,6 +95,7 @@ class MessageConsumer:
         )
         self._refusals = BackgroundTasks()
         """Tasks that pass on or give up the messages that no listener gets."""
+        self._nonces, self._loops = NonceExpiry(engine), BackgroundTasks()
         self._consumers = [
             ShardConsumer(
                 shard,
@@ -121,6 +123,7 @@ class MessageConsumer:
         for consumer in self._consumers:
             await consumer.start()
         self._stand_ins.start()
+        self._loops.keep_running(self._nonces.run)
 
     def drain(self) -> None:
         """Take nothing more, and release what has not been started."""
@@ -158,6 +161,8 @@ class MessageConsumer:
         """Stop to receive, and close the connections."""
         await self._stand_ins.close()
         await self._refusals.close()
+        await self._loops.close()
+        await self._nonces.close()
         for consumer in self._consumers:
             await consumer.close()
 
@@ -202,7 +207,8 @@ class MessageConsumer:
         for nth, message in enumerate(messages):
             listener = self.groups.own_listener(group, message.channel, message.kind)
             if group != received.group and self._is_duplicate_broadcast(received.group, message):
-                self._end_message(consumer, entry, "a")
+                why = f"the agent is away, and its stand-in {group} gets the broadcast itself"
+                self._end_message(consumer, entry, "x", reason=why)
             elif (message.sender or received.suspicion) and (
                 why := self._refusal(received, message)
             ):
@@ -214,6 +220,7 @@ class MessageConsumer:
                 self._refusals.start(self._pass_on(consumer, entry, message))
             else:
                 claim = message_claim(message, listener, entry, nth=nth, shard=consumer.shard)
+                claim.max_deliveries = self.groups.max_deliveries.get(group, 0)
                 self._queue_or_defer(consumer, claim)
 
     def _queue_or_defer(self, consumer: ShardConsumer, one: MessageClaim) -> None:
@@ -346,6 +353,8 @@ class MessageConsumer:
                 outcome = await self._executor.run(one)
             if outcome is not None and one.needs_reply:
                 await self._answer(one, outcome)
+            if outcome is not None and outcome.kind in {"succeeded", "failed", "cancelled"}:
+                self._nonces.add(one)
             return self._settle(consumer, one.entry, outcome)
         except (GeneratorExit, asyncio.CancelledError) as error:
             # The listener has closed or cancelled its asyncio task; the message must not stay held.

@@ -65,7 +65,7 @@ class ShardConsumer:
         self._engine = engine
         self._name = name
         self._groups = {version.group: version for version in groups.versions}
-        self._room_of = room_of
+        self._room_of, self._adopt_max_deliveries = room_of, groups.adopt_max_deliveries
         self.limits: ListenerLimits = {}
         """How many messages of the current call each listener may get."""
         self._without_room: list[tuple[str, str]] = []
@@ -105,9 +105,8 @@ class ShardConsumer:
         """Join all groups, or those of these names: from now on they miss no message."""
         worker = self._name.rpartition("/")[0]
         for name in self._groups if names is None else names:
-            await self._engine.run(
-                register_listeners(self.shard, worker, self._groups[name], "join")
-            )
+            join = register_listeners(self.shard, worker, self._groups[name], "join")
+            self._adopt_max_deliveries(name, await self._engine.run(join))
 
     async def start(self) -> None:
         """Start to receive."""
@@ -220,6 +219,7 @@ class ShardConsumer:
                 settlements=_settlements(batch),
                 is_first_call=not self._joined,
                 listener_limits=limits,
+                hold_ms=self.held.hold_ms,
                 interrupt_wait=self._wakeup_waiter.resume(limits),
             )
         )

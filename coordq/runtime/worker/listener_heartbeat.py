@@ -89,7 +89,12 @@ class ListenerHeartbeat:
     async def extend(self, child: ChildProcess, shard: int, visibilities_s: list[float]) -> None:
         """Extend the messages of a child on a shard whenever it is late, until it has exited."""
         late_s = min(LATE_MAX_S, min(visibilities_s) / 2)
-        call = extend_consumer(shard, child.consumer, keep_s=max(*visibilities_s, 2 * LATE_MAX_S))
+        call = extend_consumer(
+            shard,
+            child.consumer,
+            keep_s=max(*visibilities_s, 2 * LATE_MAX_S),
+            hold_ms=round(min(visibilities_s) * 1000),
+        )
         while child in self._child_pool.children:
             began = clock.monotonic()
             if began - child.claim_table.extended_s(shard) > late_s:

@@ -27,7 +27,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.decorator import BatchDecorator, TaskDecorator
 from coordq.work.handlers.handler import Handler, Isolation
 from coordq.work.handlers.injection import Dependency
-from coordq.work.handlers.listener import VISIBILITY_S, Listener, make_listener
+from coordq.work.handlers.listener import Listener, make_listener
 from coordq.work.handlers.middleware import Hooks, Middleware
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import DEFAULTS
@@ -225,7 +225,7 @@ class Agent:
         fanout: bool = False,
         ordered: bool = False,
         concurrency: int | None = None,
-        visibility_timeout: float | timedelta = VISIBILITY_S,
+        visibility_timeout: float | timedelta | None = None,
         max_deliveries: int | None = None,
         timeout: float | timedelta = 0,
         backoff: Backoff | None = None,
@@ -243,8 +243,9 @@ class Agent:
         ordered: handle one message of each topic at a time, in order, across all workers.
         concurrency: how many at once in one worker process; None: as many as it has room for.
         visibility_timeout: seconds after which another worker gets the message if the first one
-            stops responding.
-        max_deliveries: tries before a message is a dead letter. Default: 9; in a mailbox 5.
+            stops responding. Default: 30, or what was set for the group if that is more.
+        max_deliveries: tries before a message is a dead letter. Default: what was set for the
+            group, or else 9; in a mailbox 5.
         timeout: of one run, in seconds; 0: none. backoff, retry_on, no_retry_on: as for a task.
 
         Returns the function unchanged. Raises InvalidAgent.

@@ -46,6 +46,7 @@ class Listener(Handler):
         "_takes_body",
         "_takes_nothing",
         "concurrency",
+        "explicit_settings",
         "fanout",
         "group",
         "kind",
@@ -66,13 +67,17 @@ class Listener(Handler):
         fanout: Any = False,
         ordered: Any = False,
         concurrency: Any = None,
-        visibility: Any = VISIBILITY_S,
+        visibility: Any = None,
         max_deliveries: Any = None,
         names: Mapping[str, Any] | None = None,
         retry_on: tuple[type[Exception], ...] = (),
         no_retry_on: tuple[type[Exception], ...] = (),
         **options: Any,
     ) -> None:
+        given = {"visibility": visibility, "max_deliveries": max_deliveries, "ordered": ordered}
+        self.explicit_settings = {option: value for option, value in given.items() if value}
+        """The settings of its group for which it does not use the default."""
+        visibility = VISIBILITY_S if visibility is None else visibility
         if max_deliveries is None:
             max_deliveries = MAX_ATTEMPTS if patterns else MAILBOX_DELIVERIES
         super().__init__(

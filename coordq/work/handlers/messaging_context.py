@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from coordq.content_hash import OnceFor
 from coordq.errors import CoordqError, InvalidOption
-from coordq.hops import MAX_HOPS, next_hop
+from coordq.hops import MAX_HOPS, MAX_HOPS_RANGE, next_hop
 from coordq.names import TRACEPARENT, check_key, check_name
 from coordq.number_validation import whole
 from coordq.work.handlers.wait_state import Waits
@@ -76,9 +77,10 @@ class MessagingContext:
         (`causation_id`), and continues its correlation and trace; if it has no correlation, the id
         of the flow, message or task is used. options: as of `client.bus.publish`, without these.
 
-        A run that is repeated within five minutes publishes nothing twice. A message is a repeat
-        if it has the same body, kind and schema, after the same messages to that topic. From
-        the first difference on, all are new. Later, repeats are published again, with the same ids.
+        A run that is repeated publishes nothing twice. A message is a repeat if it has the
+        same body, kind and schema, after the same messages to that topic. From the first difference
+        on, all are new. That holds for a task however late it runs again, and for a listener within
+        a week; but a dead message requeued after five minutes publishes again, with the same ids.
         In a batch, `ctx.tasks[n].publish` belongs to one task; the context of the batch publishes
         every time.
 
@@ -91,7 +93,9 @@ class MessagingContext:
         check_key(key)
         if not self._tasks:
             content = body, options.get("kind"), options.get("schema")
-            envelope |= {"id": self._message_id(topic, key, content), "once": True}
+            message_id, claim = self._message_id(topic, key, content), self._claim
+            owner = claim.id if self.message is None else claim.note_published(message_id)
+            envelope |= {"id": message_id, "once": OnceFor(owner)}
         return self.client.bus.publish(topic, body, **envelope)
 
     def send(self, agent: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
@@ -102,14 +106,14 @@ class MessagingContext:
         """Ask an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
 
         The envelope is that of `publish`. A run that is repeated asks again; `ctx.session.ask` does
-        not. The handler holds no slot while it waits. Raises QuestionCycle and HopLimitExceeded,
-        which are not retried, and as `client.bus.ask`.
+        so only after an error. The handler holds no slot while it waits. Raises QuestionCycle and
+        HopLimitExceeded, which are not retried, and as `client.bus.ask`.
         """
         return self.client.bus.ask(to, body, timeout=timeout, **self._envelope(to, options))
 
     def _envelope(self, to: str, options: dict[str, Any]) -> dict[str, Any]:
         """The options of the caller, and those that follow from the run. Raises InvalidOption."""
-        max_hops = whole("max_hops", options.pop("max_hops", MAX_HOPS), 1, 1_000_000)
+        max_hops = whole("max_hops", options.pop("max_hops", MAX_HOPS), *MAX_HOPS_RANGE)
         for option in _RESERVED:
             if option in options:
                 raise InvalidOption(

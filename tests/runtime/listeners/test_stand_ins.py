@@ -85,11 +85,12 @@ def test_stand_in_reads_a_broadcast_once(
     client.bus.send("ann", "mail")
 
     wait_until(lambda: "bob mail" in read(tmp_path), what="bob in the place of ann")
-    client.bus.broadcast("tea")
+    tea = client.bus.broadcast("tea")
 
     wait_until(lambda: "bob tea" in read(tmp_path), what="bob for himself")
     wait_until(lambda: is_empty(client, "@ann", "@bob"), what="empty mailboxes")
     assert sorted(read(tmp_path)) == ["bob lunch", "bob mail", "bob tea"]
+    assert client.bus.delivery(tea.id).acknowledged == ("@bob",)
 
 
 def test_stand_in_reads_a_broadcast_that_only_the_other_agent_may_receive(

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from coordq import new_id
+from coordq.bus.reply import reply
 from coordq.client.client import Client, connect
 from coordq.errors import AnswerRestarted, HopLimitExceeded, QuestionCycle
 from tests.runtime.worker_process import WorkerProcess
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.live
 
 AGENTS = """
     from coordq import Agent, Context, Retry
-    from coordq.errors import QuestionCycle
+    from coordq.errors import AskFailed, QuestionCycle
 
     def make(name, *patterns, **options):
         agent = Agent(name)
@@ -66,6 +67,53 @@ AGENTS = """
 
     @ada.on("line.second")
     def second(body): ...
+
+    @ada.on(["ring.a", "ring.b"])
+    async def ring(ctx: Context, body):
+        if body:
+            await ctx.publish(body, None, timeout=600)
+
+    @ada.on("echo.loop")
+    def echo(ctx: Context, body):
+        ctx.client.bus.publish_many([("echo.loop", None)], max_hops=7)
+
+    @ada.on(kind="prove")
+    def prove(ctx: Context, body):
+        sent = ctx.publish("work.begun", None)
+        return ctx.client.bus.delivery(sent.id, wait=600).acknowledged
+
+    @ada.on(kind="subscribe")
+    async def subscribe(ctx: Context, body):
+        async with ctx.client.bus.subscribe("work.done") as messages:
+            await ctx.publish("work.begun", None)
+            return (await messages.receive(600)).body
+
+    @ada.on("work.begun")
+    def work(ctx: Context, body):
+        ctx.publish("work.done", ["ada.work"])
+
+    @ada.on(kind="via-async", concurrency=1)
+    async def via_async(ctx: Context, body):
+        return body and await ctx.client.tasks.run("asks_back", {"kind": ctx.message.kind})
+
+    @ada.on(kind="via-sync", concurrency=1)
+    def via_sync(ctx: Context, body):
+        return body and ctx.client.tasks.run("asks_back", {"kind": ctx.message.kind})
+
+    @ada.task
+    async def asks_back(ctx: Context, kind: str) -> str:
+        try:
+            return await ctx.ask("ada", None, kind=kind, timeout=600)
+        except QuestionCycle as error:
+            return str(error)
+
+    @ada.on(kind="insist")
+    async def insist(ctx: Context, body):
+        try:
+            answer = await ctx.session.ask("person", "why?", timeout=600)
+        except AskFailed:
+            raise Retry(after=0)
+        await ctx.session.say(answer, to=["person"])
 
     @ada.on(kind="delegate")
     async def delegate(ctx: Context, body):
@@ -205,3 +253,57 @@ def test_a_second_attempt_continues_an_answer_or_replaces_it(client: Client) -> 
 
     assert raised.value.parts == [*"son."]
     assert [one and one.body for one in heard] == [*"sunon"]
+
+
+def test_full_channels_that_feed_each_other_go_on(client: Client) -> None:
+    """Both were filled from outside, so no message has come through the other one."""
+    client.bus.set_channel_capacity("ring.*", max_entries=3, max_bytes=100_000)
+
+    client.bus.publish_many([("ring.a", "ring.b"), ("ring.b", "ring.a")] * 3)
+
+    wait_until(lambda: client.bus.group("ada.ring").counters["handled"] == 12, what="all messages")
+
+
+@pytest.mark.parametrize("kind", ["prove", "subscribe"])
+def test_waiting_for_a_proof_or_a_message_holds_no_slot(client: Client, kind: str) -> None:
+    """The awaited listener needs the only slot and the only thread."""
+    assert client.bus.ask("ada", None, kind=kind, timeout=120) == ["ada.work"]
+
+
+@pytest.mark.parametrize("kind", ["via-async", "via-sync"])
+def test_a_cycle_through_a_task_is_refused(client: Client, kind: str) -> None:
+    """The listener waits for a task that asks it. Either wait may be the newer one."""
+    try:
+        said = client.bus.ask("ada", 1, kind=kind, timeout=120)
+    except QuestionCycle as error:
+        said = str(error)
+
+    assert "task asks_back -> ada" in said
+
+
+def test_the_client_of_a_listener_counts_hops(client: Client) -> None:
+    """Batches and causal order are only to be had through it."""
+    client.bus.publish("echo.loop", None)
+
+    (letter,) = wait_until(lambda: client.bus.dead_letters.list(group="ada.echo"), what="the end")
+
+    assert "7 hops" in letter.reason
+
+
+def test_a_second_attempt_repeats_a_question_that_has_failed(client: Client) -> None:
+    """Otherwise every attempt gets the first error, or waits for nothing."""
+    with client.bus.subscribe("@person") as mailbox:
+        session = client.sessions.open(participants=["ada"], agent="person")
+        turns = iter(mailbox)
+        session.say(None, kind="insist")
+        first = next(turns)
+        client.engine.run(reply(first.message, "busy", kind="error", sender="person", nonce="n"))
+        first.ack()
+        wait_until(
+            lambda: [turn.kind for turn in session.transcript()].count("ask") == 2, what="a repeat"
+        )
+        second = next(turns)
+        second.reply("because")
+        second.ack()
+
+        assert next(turns).body == "because"

@@ -1,0 +1,11 @@
+--[[
+bus/expire_nonces: lets the nonces of what listeners have published expire in five minutes, as their messages have ended.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1...]         up to 500 owners, see lib/handler_nonces
+
+Returns  1
+]]
+for _, owner in ipairs(ARGV) do redis.call('PEXPIRE', KEYS[1] .. 'bus:listener-nonces:' .. owner, 300000) end
+return 1

@@ -1,0 +1,29 @@
+--[[
+bus/find_channel_cycle: records that a listener waits for room, and finds out whether full channels wait for each other.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  source    the channel in which the listener's own message takes up room
+ARGV[2]  target    the full channel
+
+Returns  1 when listeners of the target wait for room in the source, directly or through others; else 0
+
+ZSET bus:room-waits:<source>: target -> when a listener last waited for it. Those who wait call every two seconds at
+least; a wait counts for five. At most 200 waits are read.
+]]
+--- @include lib/clock
+local FRESH_MS, left, prefix = 5000, 200, KEYS[1] .. 'bus:room-waits:'
+local key, fresh = prefix .. ARGV[1], string.format('%.0f', now - FRESH_MS)
+redis.call('ZADD', key, string.format('%.0f', now), ARGV[2])
+redis.call('PEXPIRE', key, FRESH_MS)
+local old = redis.call('ZCOUNT', key, '-inf', fresh)
+if old > 0 then redis.call('ZREMRANGEBYRANK', key, 0, math.min(old, left) - 1) end
+local reached, seen = { ARGV[2] }, { [ARGV[2]] = true }
+for _, channel in ipairs(reached) do -- grows meanwhile
+  if channel == ARGV[1] then return 1 end
+  for _, target in ipairs(left > 0 and redis.call('ZRANGEBYSCORE', prefix .. channel, fresh, '+inf', 'LIMIT', 0, left) or {}) do
+    left = left - 1
+    if not seen[target] then seen[target], reached[#reached + 1] = true, target end
+  end
+end
+return 0
