@@ -45,6 +45,7 @@ KINDS: Final = (
     FaultKind("stop-worker", "worker", 5, (0.2, 2.5), effect="SIGSTOP to the tree, then SIGCONT"),
     FaultKind("stop-child", "worker", 4, (0.2, 2.5), effect="SIGSTOP to one child, then SIGCONT"),
     FaultKind("drain-worker", "worker", 3, (0.5, 1.5), effect="TERM, and started again"),
+    FaultKind("deploy", "worker", 6, (0.1, 0.5), effect="TERM, and the other version is started"),
     FaultKind("clock-jump", "clock", 4, (0.5, 2.5), CLOCK_STEP_S, effect="its wall clock steps, s"),
     FaultKind("cut-worker", "worker", 5, (0.3, 2.5), effect="nothing passes to or from Redis"),
     FaultKind("lost-reply", "proxy", 6, (0.1, 1), (1, 6), effect="so many replies are lost"),
@@ -65,6 +66,7 @@ KINDS: Final = (
     ),
     FaultKind("stale-leader", "supervisor", 3, (0, 0), effect="a former leader's write arrives"),
     FaultKind("swap-stand-in", "agent", 3, (0.5, 2.5), effect="another acts for the absent agent"),
+    FaultKind("purge-dead-letters", "redis", 3, (0, 0), effect="an operator purges all of them"),
     FaultKind("redis-pause", "redis", 3, (0.1, 1.2), effect="SIGSTOP, then SIGCONT"),
     FaultKind(
         "redis-kill",

@@ -127,6 +127,8 @@ def _drain(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
         if process.is_running and clock.monotonic() - since < KILL_AFTER_S:
             return False
         process.kill()
+        if fault.kind == "deploy":
+            system.deploy(process.name)
         process.start()
         return True
 
@@ -156,6 +158,11 @@ def _swap_stand_in(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
         return False
 
     return other, swap_back
+
+
+def _purge_dead_letters(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
+    amount = system.client.dead_letters.purge(everything=True, on_kept=lambda *_: None)
+    return f"{amount} dead letters", _do_nothing
 
 
 def _stale_leader(system: SystemUnderTest, _: Fault) -> tuple[str, Undo]:
@@ -257,6 +264,8 @@ _INJECTORS: Final[dict[str, Callable[[SystemUnderTest, Fault], tuple[str, Undo]]
     "stop-worker": _stop,
     "stop-child": _stop,
     "drain-worker": _drain,
+    "deploy": _drain,
+    "purge-dead-letters": _purge_dead_letters,
     "clock-jump": _step_clock,
     "swap-stand-in": _swap_stand_in,
     "cut-worker": _cut,

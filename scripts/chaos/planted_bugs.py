@@ -1,23 +1,23 @@
 """Bugs planted on purpose, to test the checks.
 
-The product has no switch that makes it wrong. A planted bug is a copy of the Lua scripts in which
-one piece of text is replaced; COORDQ_LUA_DIR points the processes to the copy.
+The product has no switch that makes it wrong. A planted bug is a copy of its code in which one
+piece of text is replaced; the environment points the processes to the copy.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import shutil
 from dataclasses import dataclass
-from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Final
 
+import coordq
 from coordq.engine.scripts import lua_root
 
 
 @dataclass(frozen=True, slots=True)
 class PlantedBug:
-    """One wrong piece of Lua."""
+    """One wrong piece of Lua or Python."""
 
     file: str
     correct: str
@@ -28,13 +28,13 @@ class PlantedBug:
 
 BUGS: Final = {
     "no-fence": PlantedBug(
-        "work/finish.lua",
+        "lua/work/finish.lua",
         "elseif leased[i] and task then",
         "elseif task then",
         frozenset({"stale-fence", "ended-twice"}),
     ),
     "success-on-claim": PlantedBug(
-        "lib/grant_claims.lua",
+        "lua/lib/grant_claims.lua",
         "    'PX', lease_ms * 2)\n  return reply\nend",
         "    'PX', lease_ms * 2)\n"
         "  for i, task in ipairs(tasks) do\n"
@@ -46,31 +46,31 @@ BUGS: Final = {
         frozenset({"premature-success"}),
     ),
     "missing-enqueue": PlantedBug(
-        "lib/create_tasks.lua",
+        "lua/lib/create_tasks.lua",
         "  add_record(group, id, args, size)\n  return '+'",
         "  if now % 10 > 0 then add_record(group, id, args, size) end\n  return '+'",
         frozenset({"lost"}),
     ),
     "early-join": PlantedBug(
-        "lib/resolve_edges.lua",
+        "lua/lib/resolve_edges.lua",
         "'left', -sum.left)",
         "'left', 0 - (tonumber(redis.call('HGET', key, 'left')) or sum.left))",
         frozenset({"flow"}),
     ),
     "early-slot-release": PlantedBug(
-        "lib/limit_slots.lua",
+        "lua/lib/limit_slots.lua",
         "return read_or_nil('ZCARD', key('slots:', slot)) or 0",
         "return read_or_nil('ZCOUNT', key('slots:', slot), now - 200, '+inf') or 0",
         frozenset({"limit"}),
     ),
     "lost-slot": PlantedBug(
-        "lib/limit_slots.lua",
+        "lua/lib/limit_slots.lua",
         "    if not held then return end\n",
         "    if not held or not keep_paid and task.crashes > 0 then return end\n",
         frozenset({"limit", "repaired"}),
     ),
     "ack-on-delivery": PlantedBug(
-        "bus/ack_and_receive.lua",
+        "lua/bus/ack_and_receive.lua",
         "    add_batch(group, stream, 1, remaining)\n",
         "    add_batch(group, stream, 1, remaining)\n"
         "    for _, entry in ipairs(remaining) do\n"
@@ -80,45 +80,44 @@ BUGS: Final = {
         frozenset({"message", "session"}),
     ),
     "one-ack-for-all-groups": PlantedBug(
-        "lib/channel.lua",
+        "lua/lib/channel.lua",
         "local remaining = (tonumber(stored or 1) or 1) - 1",
         "local remaining = 0",
         frozenset({"message"}),
     ),
     "lost-message-ack": PlantedBug(
-        "bus/ack_and_receive.lua",
+        "lua/bus/ack_and_receive.lua",
         "  local acked = redis.pcall('XACK'",
         "  if now % 5 == 0 then return end\n  local acked = redis.pcall('XACK'",
         frozenset({"redelivered"}),
     ),
     "duplicate-turn": PlantedBug(
-        "session/append_turn.lua",
+        "lua/session/append_turn.lua",
         "redis.call('HSET', nonces_key, nonce, session.turn .. ' ' .. ARGV[6])\n",
         "",
         frozenset({"session"}),
     ),
     "concurrent-turns": PlantedBug(
-        "bus/ack_and_receive.lua",
+        "lua/bus/ack_and_receive.lua",
         "    if pending.err or pending[1] > 0 then\n",
         "    if pending.err or pending[1] > 0 and not in_session then\n",
         frozenset({"session"}),
     ),
     "short-visibility": PlantedBug(
-        "bus/ack_and_receive.lua",
-        "stream .. ' ', string.format('%.0f', now + settings.visibility)",
-        "stream .. ' ', "
-        "string.format('%.0f', now + (is_session(stream) and 1 or settings.visibility))",
+        "lua/bus/ack_and_receive.lua",
+        "now + hold_ms",
+        "now + (is_session(stream) and 1 or hold_ms)",
         frozenset({"concurrent"}),
     ),
     "extension-counts": PlantedBug(
-        "bus/extend_visibility.lua",
+        "lua/bus/extend_visibility.lua",
         "  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment,",
         "  redis.call('XCLAIM', stream_key(stream), group, consumer, 0, id)\n"
         "  redis.call('ZADD', KEYS[1] .. 'bus:in-flight:' .. group, 'XX', moment,",
         frozenset({"group-counters"}),
     ),
     "early-group-cleanup": PlantedBug(
-        "bus/cleanup.lua",
+        "lua/bus/cleanup.lua",
         "  if not pending_entry or has_consumer(group)"
         " or not (settings.ephemeral or has_messages(group)) then\n",
         "  if has_messages(group) then\n"
@@ -127,49 +126,75 @@ BUGS: Final = {
         frozenset({"message"}),
     ),
     "no-priority": PlantedBug(
-        "lib/group.lua",
+        "lua/lib/group.lua",
         "LANE_RANK = { c = 0, n = 2251799813685248,",
         "LANE_RANK = { c = 9007199254740992, n = 2251799813685248,",
         frozenset({"priority"}),
     ),
     "no-capacity": PlantedBug(
-        "lib/channel.lua",
+        "lua/lib/channel.lua",
         "return lane == 'c' and 1.1 or lane == 'l' and 0.8 or 1\n",
         "return lane == 'c' and 1.1 or 9\n",
         frozenset({"capacity"}),
     ),
     "no-epoch": PlantedBug(
-        "lib/epoch.lua",
+        "lua/lib/epoch.lua",
         "  if epoch == '' then return nil end",
         "  if epoch then return nil end",
         frozenset({"leader"}),
     ),
+    "forgotten-child": PlantedBug(
+        "lua/lib/spawn.lua",
+        "  if not success then error(reply, 0) end\n",
+        "  if success then return reply else error(reply, 0) end\n",
+        frozenset({"side-effect"}),
+    ),
+    "cancel-parent-only": PlantedBug(
+        "lua/lib/retention.lua",
+        "  function retention.cancel_children(task)\n",
+        "  function retention.cancel_children(task)\n    if task then return end\n",
+        frozenset({"descendant"}),
+    ),
+    "one-answer-for-all-waits": PlantedBug(
+        "coordq/work/handlers/wait_state.py",
+        "self._asked[question] += 1",
+        "self._asked[question] = 1",
+        frozenset({"answer"}),
+    ),
+    "nonce-without-speaker": PlantedBug(
+        "lua/session/append_turn.lua",
+        "local nonce = speaker .. ' ' .. ",
+        "local nonce = ",
+        frozenset({"answer"}),
+    ),
+    "always-on-success": PlantedBug(
+        "lua/lib/propagate_completion.lua",
+        "option(task, 'E') == string.sub(state, 1, 1)",
+        "option(task, 'E') == 's'",
+        frozenset({"callback"}),
+    ),
+    "unhandled-is-rejected": PlantedBug(
+        "lua/bus/ack_and_receive.lua",
+        "  if verdict == 'r' or verdict == 'p' then\n",
+        "  if verdict == 'p' then verdict = 'd' end\n  if verdict == 'r' then\n",
+        frozenset({"unread"}),
+    ),
 }
 
 
-def write_lua_with_bug(name: str, folder: Path) -> Path:
-    """Writes a copy of the Lua scripts with one of BUGS to `folder`, for COORDQ_LUA_DIR.
+def copy_code_with_bug(name: str, folder: Path) -> dict[str, str]:
+    """Copies `lua` and `coordq` to `folder`, with one of BUGS; returns the variables that use them.
 
-    Raises AssertionError unless the text to replace occurs exactly once: if the script has changed,
+    Raises AssertionError unless the text to replace occurs exactly once: if the code has changed,
     the bug must follow.
     """
     bug = BUGS[name]
-    for path, text in _files(lua_root()):
-        if path == bug.file:
-            assert text.count(bug.correct) == 1, f"{bug.file} has changed: {bug.correct!r}"
-            changed = text.replace(bug.correct, bug.wrong)
-        else:
-            changed = text
-        target = folder / path
-        target.parent.mkdir(parents=True, exist_ok=True)
-        target.write_text(changed, encoding="utf-8")
-    return folder
-
-
-def _files(root: Traversable, path: str = "") -> Iterator[tuple[str, str]]:
-    for entry in root.iterdir():
-        where = f"{path}{entry.name}"
-        if entry.is_dir():
-            yield from _files(entry, f"{where}/")
-        elif entry.name.endswith(".lua"):
-            yield where, entry.read_text(encoding="utf-8")
+    shutil.copytree(str(lua_root()), folder / "lua")
+    variables = {"COORDQ_LUA_DIR": str(folder / "lua")}
+    if bug.file.endswith(".py"):
+        shutil.copytree(Path(coordq.__file__).parent, folder / "coordq")
+        variables["PYTHONPATH"] = str(folder)
+    text = (folder / bug.file).read_text(encoding="utf-8")
+    assert text.count(bug.correct) == 1, f"{bug.file} has changed: {bug.correct!r}"
+    (folder / bug.file).write_text(text.replace(bug.correct, bug.wrong), encoding="utf-8")
+    return variables

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from chaos.planted_bugs import BUGS, write_lua_with_bug
+from chaos.planted_bugs import BUGS, copy_code_with_bug
 from chaos.system.process_tree import environment
 from tests.waiting import wait_until
 
@@ -167,10 +167,10 @@ def test_the_same_run_without_a_bug_is_clean(folders: dict[str, Path]) -> None:
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_changes_one_file(bug: str, tmp_path: Path) -> None:
     """Everything else is the product as it is."""
-    root = Path(__file__).parents[2] / "lua"
+    root, copy = Path(__file__).parents[2], tmp_path
 
-    copy = write_lua_with_bug(bug, tmp_path)
+    copy_code_with_bug(bug, copy)
 
-    files = [path.relative_to(root) for path in root.rglob("*.lua")]
+    files = [path.relative_to(copy) for path in (*copy.rglob("*.lua"), *copy.rglob("*.py"))]
     changed = [str(one) for one in files if (copy / one).read_text() != (root / one).read_text()]
     assert changed == [BUGS[bug].file]

@@ -10,7 +10,15 @@ import pytest
 from chaos.history.history import read_history
 from chaos.run import run_chaos
 from chaos.settings import ChaosSettings
-from chaos.workload.listeners import FANOUT, MAILBOXES, ORDERED, PRODUCER_MAILBOX, SLOW, UNORDERED
+from chaos.workload.listeners import (
+    CATALOG,
+    FANOUT,
+    MAILBOXES,
+    ORDERED,
+    PRODUCER_MAILBOX,
+    SLOW,
+    UNORDERED,
+)
 
 TASKS, FAULTS, KINDS = 5_000, 33, 10
 
@@ -37,12 +45,17 @@ def test_nothing_is_lost_while_everything_fails(tmp_path: Path) -> None:
     figures = report.figures
     assert figures["tasks acknowledged"] - figures["of them in flows"] >= TASKS
     assert figures["flows ended"] > 0
+    assert figures["flows retried"] > 0
+    assert figures["orders charged"] > 0
+    assert figures["descendants of cancelled orders"] > 0
+    assert figures["answers received"] > 0
+    assert figures["votes in sessions"] > 0
     assert figures["waited for limits"] > 0
     assert figures["messages acknowledged"] > 0
     assert figures["turns acknowledged"] > 0
     assert figures["rejected by full channels at first"] > 0
     groups = {run.group.partition(":")[0] for run in read_history(tmp_path / "run").bus.runs}
     boxes = {f"{PRODUCER_MAILBOX}{number}" for number in range(settings.producers)}
-    assert groups == {UNORDERED, ORDERED, FANOUT, SLOW, *MAILBOXES, *boxes}
+    assert groups == {UNORDERED, ORDERED, FANOUT, SLOW, CATALOG, f"@{CATALOG}", *MAILBOXES, *boxes}
     assert sum(report.faults.values()) >= FAULTS
     assert len(report.faults) >= KINDS

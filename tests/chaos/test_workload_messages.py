@@ -16,6 +16,8 @@ from chaos.history.journal import Journal, lines
 from chaos.workload.listeners import (
     BURST_CAPACITY,
     BURST_TOPIC,
+    CATALOG,
+    CATALOG_TOPICS,
     FANOUT,
     FANOUT_TOPIC,
     MAILBOXES,
@@ -64,7 +66,8 @@ def test_a_producer_sends_every_kind_of_message() -> None:
 def client(redis_url: str, namespace: str) -> Iterator[Client]:
     """A client of a namespace in which somebody receives each message."""
     with coordq.connect(redis_url, namespace=namespace) as client:
-        for name in MAILBOXES:
+        client.bus.add_group(ConsumerGroup(CATALOG, CATALOG_TOPICS))
+        for name in (*MAILBOXES, f"@{CATALOG}"):
             client.bus.add_group(ConsumerGroup(name))
         for name in (UNORDERED, ORDERED):
             client.bus.add_group(ConsumerGroup(name, ("news.*",)))
@@ -119,12 +122,12 @@ def test_a_finished_session_is_closed(client: Client, tmp_path: Path) -> None:
 def test_rejected_messages_are_published_later(client: Client, tmp_path: Path) -> None:
     """The first part is acknowledged at once, the rest when somebody has made room."""
     client.bus.set_channel_capacity(BURST_TOPIC, max_entries=BURST_CAPACITY, max_bytes=1_000_000)
-    producer = MessageProducer(7, 0, Journal(tmp_path / "producer-0-0.journal"), 304)
-    assert planned_message(7, 0, 304).channel == BURST_TOPIC
+    sent = next(n for n in range(9999) if planned_message(7, 0, n).channel == BURST_TOPIC)
+    producer = MessageProducer(7, 0, Journal(tmp_path / "producer-0-0.journal"), sent)
     consumer_thread = Thread(target=_read_all, args=(client, BURST))
     consumer_thread.start()
 
-    producer.keep_up(client, 305, share=1.0)
+    producer.keep_up(client, sent + 1, share=1.0)
     consumer_thread.join()
 
     bus = read_history(tmp_path).bus

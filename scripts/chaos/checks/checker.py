@@ -18,8 +18,14 @@
 | `counters` | the counters of a queue agree with its events |
 | `repaired` | the audit had nothing to repair |
 | `flow` | a flow starts and ends as its shape says, and each task runs after its parents |
+| `callback` | each end of a flow calls the callback for that end, once, and no other |
+| `side-effect` | a spawned task is committed once, however often its parent runs |
+| `descendant` | no task starts after the task that it descends from was cancelled |
+| `answer` | an answer belongs to one question; each participant's answer to a turn is kept |
+| `failed` | no task fails because something it needs was deleted, or an old version got it |
 | `limit` | a limit is never exceeded, and nobody keeps a slot |
 | `message` | each group handles a message, or has a dead letter with a reason |
+| `unread` | no message is a dead letter before a handler had it |
 | `redelivered` | a group receives nothing that it has acknowledged |
 | `concurrent` | no other process receives a message before its visibility timeout |
 | `priority` | a critical message comes before messages that were published after it |
@@ -53,16 +59,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
+from chaos.checks.answers import check_answers
+from chaos.checks.callbacks import check_callbacks
 from chaos.checks.deliveries import check_deliveries
-from chaos.checks.flows import check_flows, never_started
+from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, never_started
 from chaos.checks.group_counters import check_group_counters
 from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
 from chaos.checks.messages import check_messages
 from chaos.checks.sessions import check_sessions
+from chaos.checks.spawned_tasks import check_spawned_tasks
 from chaos.checks.task_timeline import TaskTimeline, check_timelines
 from chaos.checks.violation import Violation
 from chaos.history.history import FinalState, History
+from chaos.workload.tasks import MADE_BY_HANDLERS, MUST_NOT_FAIL
 
 SLACK_MS = 250
 """For differences between the clocks of one machine, and because Redis rounds a script's time."""
@@ -137,8 +147,13 @@ def _stuck(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vio
             yield Violation("stuck", task_id, f"its record is still {state}")
     for member in (*final.leases, *final.due):
         task_id = member.partition("|")[0][-22:]
-        if task_id not in final.open_tasks:
+        if task_id not in final.open_tasks and not _is_expiry(member, timelines):
             yield Violation("stuck", task_id, f"{member} is left behind as a lease or due moment")
+
+
+def _is_expiry(member: str, timelines: dict[str, TaskTimeline]) -> bool:
+    """Whether a due moment is that at which a cancelled task releases what it has spawned."""
+    return member[0] == "s" and timelines.get(member[1:], TaskTimeline()).ended == "cancelled"
 
 
 def _premature_success(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -202,9 +217,16 @@ def _reason(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vi
             yield Violation("reason", task_id, "its record gives no reason")
 
 
+def _failed(_: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
+    for task_id, timeline in timelines.items():
+        failed = timeline.ended == "failed" and timeline.detail != CRASHED_TOO_OFTEN
+        if failed and timeline.name in MUST_NOT_FAIL:
+            yield Violation("failed", task_id, f"{timeline.name} failed: {timeline.detail}")
+
+
 def _unknown_tasks(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
-    for task_id in timelines:
-        if task_id not in history.attempted:
+    for task_id, timeline in timelines.items():
+        if task_id not in history.attempted and timeline.name not in MADE_BY_HANDLERS:
             yield Violation("unknown-task", task_id, "no producer has tried to enqueue it")
 
 
@@ -273,7 +295,11 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     _repaired,
     _tracebacks,
     _exits,
+    _failed,
     check_flows,
+    check_callbacks,
+    check_spawned_tasks,
+    check_answers,
     check_limits,
     check_messages,
     check_deliveries,

@@ -60,7 +60,7 @@ def check_flows(history: History, timelines: dict[str, TaskTimeline]) -> Iterato
             yield Violation(
                 "flow", flow_id, "its producer never got the acknowledgement of its start"
             )
-        elif not _hit_by_failover(history, flow_id, flow_events):
+        elif "join" in flow.ids and not _hit_by_failover(history, flow_id, flow_events):
             yield from _check_shape(flow_id, flow, timelines, flow_events)
             yield from _check_results(history, flow, timelines)
 

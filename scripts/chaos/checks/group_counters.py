@@ -15,6 +15,7 @@ from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.history import History
 from chaos.workload.listeners import PARTICIPANTS, groups_for
+from chaos.workload.polls import POLL_MAILBOXES
 
 
 def check_group_counters(history: History, _: dict[str, TaskTimeline]) -> Iterator[Violation]:
@@ -24,7 +25,7 @@ def check_group_counters(history: History, _: dict[str, TaskTimeline]) -> Iterat
     expected, attempts = _expected(history), _attempts(history)
     for group, figures in history.final_state.bus.counters.items():
         ended = figures["handled"] + figures["dead"]
-        if ended != expected[group]:
+        if ended != expected[group] and group not in POLL_MAILBOXES:
             evidence = (
                 f"{expected[group]} messages were for it, and {ended} have ended: "
                 + ", ".join(f"{name} {amount}" for name, amount in figures.items())
@@ -48,7 +49,10 @@ def _expected(history: History) -> Counter[str]:
         for group in groups_for(message.stream[1:]):
             ids[group].add(message_id)
     turns = [
-        turn for group_ids in history.final_state.bus.transcripts.values() for turn in group_ids
+        turn
+        for session_id, transcript in history.final_state.bus.transcripts.items()
+        if session_id not in history.orders.polls
+        for turn in transcript
     ]
     said = {turn.id for turn in turns}
     for run in history.bus.runs:

@@ -22,7 +22,7 @@ from chaos.checks.task_timeline import TaskTimeline
 from chaos.checks.violation import Violation
 from chaos.history.bus_history import BusHistory, ListenerRun
 from chaos.history.history import History
-from chaos.workload.listeners import IN_THREADS, ORDERED, groups_for
+from chaos.workload.listeners import FANOUT, IN_THREADS, ORDERED, groups_for
 from coordq.ids import shard_of
 
 CALLS_TO_REDIS: Final = 3
@@ -37,6 +37,7 @@ def check_messages(history: History, _: dict[str, TaskTimeline]) -> Iterator[Vio
     """Checks what was published, and how it was handled."""
     runs = runs_of(history.bus)
     yield from _lost(history, runs)
+    yield from _dead_letters(history, runs)
     yield from _left_behind(history)
     yield from _never_sent(history)
     yield from _out_of_order(history, runs)
@@ -65,7 +66,15 @@ def _lost(history: History, runs: dict[tuple[str, str], list[ListenerRun]]) -> I
                     f"{group} has neither handled it nor made it a dead letter, in {message.stream}"
                 )
                 yield Violation("message", message_id, evidence, window)
+
+
+def _dead_letters(
+    history: History, runs: dict[tuple[str, str], list[ListenerRun]]
+) -> Iterator[Violation]:
     for (group, message_id), reason in history.final_state.bus.dead_letters.items():
+        if (group, message_id) not in runs and not group.startswith(FANOUT):
+            evidence = f"no handler of {group} has seen it, and it is a dead letter: {reason}"
+            yield Violation("unread", message_id, evidence)
         if not reason:
             yield Violation(
                 "message", message_id, f"{group} has a dead letter of it without a reason"

@@ -30,6 +30,8 @@ def check_sessions(history: History, _: dict[str, TaskTimeline]) -> Iterator[Vio
         numbers = [turn.number for turn in turns]
         if numbers != list(range(1, len(turns) + 1)):
             yield Violation("session", session_id, f"its turns are {numbers}")
+        if session_id in history.orders.polls:
+            continue  # see `answers`
         yield from _twice(session_id, turns)
         for name in PARTICIPANTS:
             yield from _check_participant(history, runs, session_id, name)

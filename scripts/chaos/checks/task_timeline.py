@@ -10,7 +10,7 @@ from chaos.history.history import History
 from coordq.work.events import Event
 
 ENDS: Final = frozenset({"succeeded", "failed", "cancelled", "skipped"})
-OUTCOMES: Final = frozenset({"succeeded", "retrying", "snoozed", "suspended"})
+OUTCOMES: Final = frozenset({"succeeded", "retrying", "snoozed", "suspended", "rerouted"})
 """Written by a finish, with the fence of the claim that it commits."""
 RELEASES: Final = frozenset({"released", "crashed", "lease-expired"})
 OTHER_STEPS: Final = frozenset({"waiting", "unblocked", "resumed", "ready", "scheduled", "running"})
@@ -24,6 +24,7 @@ ADMINISTRATIVE: Final = ("poison", "expired", "deadline")
 class TaskTimeline:
     """What the events say of one task."""
 
+    name: str = ""
     version: int = 0
     last: str = ""
     fence: int = 0
@@ -78,7 +79,7 @@ class _TaskEventScan:
         """Takes one event into account."""
         timeline = self._timelines.get(event.subject)
         if timeline is None:
-            timeline = self._timelines[event.subject] = TaskTimeline()
+            timeline = self._timelines[event.subject] = TaskTimeline(event.name)
         self._check_version(event, timeline)
         if event.kind == "running":
             self._started(event, timeline)
@@ -90,7 +91,7 @@ class _TaskEventScan:
             self._released(event, timeline)
         elif event.version == 1:
             self._enqueued(event)
-        elif event.kind == "requeued":
+        elif event.kind in {"requeued", "waiting"}:  # the latter when its flow is retried
             timeline.ended = ""
         timeline.version, timeline.last = event.version, event.kind
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from chaos.history.bus_history import BusFinalState, BusHistory
 from chaos.history.journal import all_lines, lines
+from chaos.history.order_history import OrderHistory
 from coordq.ids import shard_of
 from coordq.terminal import CONTINUATION
 from coordq.work.events import Event
@@ -94,6 +95,7 @@ class History:
     """What the fenced resource answered: id, fence, answer."""
     bus: BusHistory = field(default_factory=BusHistory)
     """Messages and turns of sessions."""
+    orders: OrderHistory = field(default_factory=OrderHistory)
     events: dict[int, list[Event]] = field(default_factory=dict)
     """By shard, in the order of the stream, without those that failovers lost."""
     rolled_back_events: dict[int, list[list[Event]]] = field(default_factory=dict)
@@ -205,6 +207,7 @@ def _read_runs(history: History, records: Iterable[list[str]]) -> None:
             case ["resource-answer", task_id, fence, answer]:
                 history.resource_answers.append((task_id, int(fence), intern(answer)))
             case _:
+                history.orders.read(line)
                 history.bus.read(line)
 
 

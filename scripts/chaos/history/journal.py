@@ -19,7 +19,12 @@ A handler
     child-added <id>
     parent-results <id> <fence> <results, JSON>
     resource-answer <id> <fence> <answer>
+    charged <order> <id> <fence>
+    descendant-added <order> <id>
+    answer-received <task or session> <question> <answer, JSON> <ms>
+    poll-opening <session>
 A listener
+    voted <session> <voter> <began ms> <ms>
     delivery-began <process> <run> <group> <id> <attempt> <ms>
     delivery-ended <process> <run> <group> <id> <attempt> <outcome> <ms>
 An event tailer

@@ -5,6 +5,7 @@ Each is a process that this module started. It is ended by its pid, and dies wit
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import time
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import coordq
-from chaos.planted_bugs import write_lua_with_bug
+from chaos.planted_bugs import copy_code_with_bug
 from chaos.settings import ChaosSettings
 from chaos.system import process_tree
 from chaos.system.clock_skew import ClockSkew
@@ -46,11 +47,9 @@ DRAIN_S: Final = 4.0
 REDIS_TIMEOUT_S: Final = 2.0
 _AGENT: Final = """
 from pathlib import Path
-from chaos.workload.handlers import recording_agent
-from chaos.workload.listeners import listening_agents
+from chaos.workload.application import make_agents
 
-agent = recording_agent(Path(__file__).parents[1])
-ada, bob, dan = listening_agents(Path(__file__).parents[1])
+globals().update(make_agents(Path(__file__).parents[1], version={version}))
 """
 ABSENT_TTL_S: Final = 86_400.0
 """Longer than any run: the registration of the absent agent must not expire."""
@@ -117,6 +116,7 @@ class SystemUnderTest:
         self.clocks: dict[str, ClockSkew] = {}
         self.redis_available = True
         """Whether no fault of Redis is going on."""
+        self._versions: dict[str, int] = {}
         self._stack = ExitStack()
         self._env = process_tree.environment()
         self.redis: RedisSetup
@@ -152,7 +152,7 @@ class SystemUnderTest:
         )
         self._stack.callback(self._kill_all)
         if settings.bug:
-            self._env["COORDQ_LUA_DIR"] = str(write_lua_with_bug(settings.bug, folder / "lua"))
+            self._env = process_tree.environment(**copy_code_with_bug(settings.bug, folder / "bug"))
         self._add_processes(self._env)
         for process in self.processes.values():
             if process.kind != "producer":
@@ -169,9 +169,6 @@ class SystemUnderTest:
     # -- the processes -------------------------------------------------------------------------
 
     def _add_processes(self, env: dict[str, str]) -> None:
-        agents = self.folder / "agents"
-        agents.mkdir()
-        (agents / "recorder.py").write_text(_AGENT)
         targets = self.settings.targets
         for shard in range(self.settings.shards):
             journal = str(self.folder / f"tail-{shard}.journal")
@@ -180,6 +177,7 @@ class SystemUnderTest:
             self._add(f"tailer-{shard}", "tailer", command, env)
         for name in targets.names("worker"):
             skew = self.clocks[name] = ClockSkew(self.folder, name)
+            self.deploy(name)
             self._add(name, "worker", self._worker(name), skew.environment(env))
         for name in targets.names("supervisor"):
             self._add(name, "supervisor", self._supervisor(name), env)
@@ -192,6 +190,18 @@ class SystemUnderTest:
     ) -> None:
         log = self.folder / f"{name}.log"
         self.processes[name] = RestartableProcess(name, kind, command, env, log)
+
+    def deploy(self, worker: str) -> None:
+        """Gives a worker the other version of the code, see `workload.application`."""
+        is_first = worker == self.settings.targets.names("worker")[0]
+        version = self._versions[worker] = 2 if is_first or self._versions.get(worker) == 1 else 1
+        path = self._agent_file(worker)
+        shutil.rmtree(path.parent, ignore_errors=True)  # with the bytecode of the former version
+        path.parent.mkdir()
+        path.write_text(_AGENT.format(version=version))
+
+    def _agent_file(self, worker: str) -> Path:
+        return self.folder / f"code-of-{worker}" / "recorder.py"
 
     def _proxied_url(self, name: str) -> str:
         """The URL of Redis for one process, through a proxy of its own."""
@@ -208,7 +218,7 @@ class SystemUnderTest:
     def _worker(self, name: str) -> Callable[[], list[str]]:
         lease_s = self.settings.lease_s
         return self._coordq(
-            *("worker", str(self.folder / "agents" / "recorder.py"), "--name", name),
+            *("worker", str(self._agent_file(name)), "--name", name),
             *("--processes", str(self.settings.children), "--concurrency", str(CONCURRENCY)),
             *("--lease", f"{lease_s}s"),
             *("--heartbeat-interval", f"{lease_s / HEARTBEATS_PER_LEASE}s"),

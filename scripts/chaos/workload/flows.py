@@ -12,10 +12,11 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from chaos.checks.callbacks import CALLBACKS
 from chaos.checks.flows import TASKS_PER_FLOW
 from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.retry import retry_until_accepted
-from chaos.workload.tasks import BACKOFF
+from chaos.workload.tasks import PERSISTENT
 from coordq.work.flow.flow import Flow
 from coordq.work.flow.plan import FlowPlan
 
@@ -32,12 +33,21 @@ def sample_flow() -> Flow:
     first = flow.task(
         "failing", key="first", after=[root], fallback=[fallback_task], max_attempts=1
     )
-    # a full Redis rejects tasks that a handler adds, and the handler's error costs an attempt
-    spawner = flow.task("spawner", key="spawner", after=[root], backoff=BACKOFF, max_attempts=50)
+    spawner = flow.task("spawner", key="spawner", after=[root], **PERSISTENT)
     join = flow.task("join", {"results": [*parts, first]}, key="join", after=[spawner])
     high = flow.task("quick", key="high", after=[join], when="value > 2")
     low = flow.task("quick", key="low", after=[join], when="value <= 2")
     flow.task("quick", key="last", after=[high, low], on="always")
+    return flow
+
+
+def flow_with_callbacks() -> Flow:
+    """Returns a flow that often fails through a spawned task, and whose last step is skipped."""
+    flow = Flow("callbacks")
+    review = flow.task("review", key="review", **PERSISTENT)
+    flow.task("quick", key="skipped", after=[review], when="value > 0")
+    flow.on_success("quick", key=CALLBACKS["succeeded"])
+    flow.on_failure("quick", key=CALLBACKS["failed"])
     return flow
 
 
@@ -55,7 +65,8 @@ class FlowProducer:
     def keep_up(self, client: Client, done: int, *, share: float, durability: str) -> None:
         """Starts flows until they have their share; `done` tasks came without a flow."""
         while self._pending or self._flows * TASKS_PER_FLOW < share / (1 - share) * done:
-            plan = self._pending or sample_flow().plan(self._flows % client.engine.shards)
+            make_flow = flow_with_callbacks if self._flows % 3 == 1 else sample_flow
+            plan = self._pending or make_flow().plan(self._flows % client.engine.shards)
             self._start(client, plan, durability)
             self._pending = None
 

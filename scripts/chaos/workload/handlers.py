@@ -58,9 +58,9 @@ class Recorder:
             raise PermissionError("the resource has seen a newer fence")
 
 
-def recording_agent(folder: Path) -> Agent:
-    """Returns an agent whose handlers keep their journals in `folder`."""
-    agent, recorder = Agent("chaos"), Recorder(folder)
+def recording_agent(recorder: Recorder) -> Agent:
+    """Returns an agent with the handlers of this module."""
+    agent = Agent("chaos")
     _add_reliable_tasks(agent, recorder)
     _add_unreliable_tasks(agent, recorder)
     _add_flow_tasks(agent, recorder)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from pathlib import Path
 from typing import Any, Final
 
 from chaos.history.journal import monotonic_ms
@@ -39,6 +38,10 @@ FANOUT: Final = "fanout"
 """Each process has a group of its own, `fanout:<process>` in the journals."""
 SLOW: Final = "slow"
 """Handles the bursts."""
+CATALOG: Final = "catalog"
+"""An agent, and its group. Its version 2 knows the second of these topics and kinds as well."""
+CATALOG_TOPICS: Final = ("catalog.old", "catalog.new")
+CATALOG_KINDS: Final = ("old", "new")
 IN_THREADS: Final = frozenset({SLOW, "@bob"})
 PRODUCER_MAILBOX: Final = "@producer-"
 """The mailbox that a producer reads itself, see `self_mailbox`; the producer's number follows."""
@@ -57,12 +60,13 @@ def groups_for(channel: str) -> tuple[str, ...]:
     """The groups that receive a channel's messages, without those of single processes."""
     if channel[0] == "@":
         return (channel,)
+    if channel in CATALOG_TOPICS:
+        return (CATALOG,)
     return {FANOUT_TOPIC: (), BURST_TOPIC: (SLOW,)}.get(channel, (UNORDERED, ORDERED))
 
 
-def listening_agents(folder: Path) -> tuple[Agent, ...]:
-    """Returns agents whose listeners keep their journals in `folder`."""
-    recorder = Recorder(folder)
+def listening_agents(recorder: Recorder) -> tuple[Agent, ...]:
+    """Returns ada, bob and dan."""
     ada, bob, dan = agents = tuple(Agent(name) for name in ("ada", "bob", "dan"))
     options: dict[str, Any] = {"visibility_timeout": VISIBILITY_S, "backoff": BACKOFF}
     _add_topic_listeners(ada, bob, recorder, options | {"max_deliveries": DELIVERIES})
@@ -75,6 +79,27 @@ def listening_agents(folder: Path) -> tuple[Agent, ...]:
         _handle_in_thread(recorder, ctx, _mailbox_of(ctx, bob), body)
 
     return agents
+
+
+def catalog_agent(recorder: Recorder, version: int) -> Agent:
+    """Returns the agent whose listeners differ between the versions 1 and 2."""
+    agent = Agent(CATALOG)
+    options: dict[str, Any] = {"visibility_timeout": VISIBILITY_S, "backoff": BACKOFF}
+
+    @agent.on(CATALOG_TOPICS[:version], group=CATALOG, **options)
+    async def topics(ctx: Context, body: dict[str, Any]) -> None:
+        """Handles the topics of this version."""
+        await _handle(recorder, ctx, CATALOG, body)
+
+    async def old(ctx: Context, body: dict[str, Any]) -> None:
+        await _handle(recorder, ctx, f"@{CATALOG}", body)
+
+    async def new(ctx: Context, body: dict[str, Any]) -> None:
+        await old(ctx, body)
+
+    for kind, listener in zip(CATALOG_KINDS[:version], (old, new), strict=False):
+        agent.on(kind=kind, **options)(listener)
+    return agent
 
 
 def _add_topic_listeners(

@@ -17,6 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.listeners import (
     BURST_TOPIC,
+    CATALOG,
+    CATALOG_KINDS,
+    CATALOG_TOPICS,
     DELIVERIES,
     FANOUT_TOPIC,
     IN_THREADS,
@@ -39,6 +42,7 @@ TURNS: Final = 10
 CHANNELS: Final = {
     **dict.fromkeys(TOPICS, 24),
     **dict.fromkeys(MAILBOXES, 7),
+    **dict.fromkeys((*CATALOG_TOPICS, f"@{CATALOG}"), 6),
     FANOUT_TOPIC: 8,
     BURST_TOPIC: 1,
     "session": 80,
@@ -64,6 +68,7 @@ class PlannedMessage(NamedTuple):
     """A topic, a mailbox, or "session"."""
     priority: str
     body: dict[str, Any]
+    kind: str = ""
 
 
 def planned_message(seed: int, producer: int, number: int) -> PlannedMessage:
@@ -82,7 +87,8 @@ def planned_message(seed: int, producer: int, number: int) -> PlannedMessage:
         body["failures"] = 1
     elif kind == "failing":
         body["failures"] = DELIVERIES
-    return PlannedMessage(channel, _one_of(rng, PRIORITIES), body)
+    message_kind = rng.choice(CATALOG_KINDS) if channel == f"@{CATALOG}" else ""
+    return PlannedMessage(channel, _one_of(rng, PRIORITIES), body, message_kind)
 
 
 def _one_of(rng: random.Random, shares: dict[str, int]) -> str:
@@ -137,7 +143,9 @@ class MessageProducer:
         """Publishes one message; returns when it was acknowledged."""
         message_id = self._new_id(client, one)
         requested_ms = monotonic_ms()
-        published = client.bus.publish(one.channel, one.body, priority=one.priority, id=message_id)
+        published = client.bus.publish(
+            one.channel, one.body, kind=one.kind, priority=one.priority, id=message_id
+        )
         stream = f"{LANES[one.priority]}{one.channel}"
         return self._acknowledged(
             "published", message_id, stream, published.receivers, requested_ms

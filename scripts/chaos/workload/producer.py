@@ -28,6 +28,8 @@ from coordq import clock
 from coordq.client.client import Client
 from coordq.client.sync_api.tasks import TaskHandle
 from coordq.errors import CoordqError, InvalidInput
+from coordq.work.options import unique_digest
+from coordq.work.shards.placement import LIMITS_SHARD
 
 Handle = TaskHandle[Any]
 Item = tuple[str, dict[str, Any], dict[str, Any]]
@@ -145,11 +147,11 @@ class Producer:
 
 
 def _shard(task: PlannedTask, number: int, shards: int) -> int:
-    """Tasks with equal unique keys or limits must be on one shard; the others take turns."""
+    """A unique key has its shard. Most other tasks take turns, so that limits span shards."""
     if "unique" in task.options:
-        return 0
-    if "limits" in task.options:
-        return crc32(task.options["limits"][0].encode()) % shards
+        return crc32(unique_digest(task.name, task.options["unique"]).encode()) % shards
+    if any(slot.startswith("rate:") for slot in task.options.get("limits", ())):
+        return LIMITS_SHARD  # only there a task's event has the moment at which it was counted
     return number % shards
 
 

@@ -13,6 +13,14 @@ from typing import Any, Final
 from coordq.work.handlers.backoff import Backoff
 
 BACKOFF: Final = Backoff(base=0.1, max=1.0)
+PERSISTENT: Final[dict[str, Any]] = {"backoff": BACKOFF, "max_attempts": 50}
+"""Options of tasks that write to Redis: a full Redis refuses that, which costs an attempt."""
+MADE_BY_HANDLERS: Final = frozenset(
+    {"charge", "approver", "canceller", "grandchild", "unreliable", "operator"}
+)
+"""Names of the tasks that `orders` spawns."""
+MUST_NOT_FAIL: Final = frozenset({"order", "approver", "operator", "poll", "price"})
+"""Names of tasks that fail only if something that they need is gone, or misunderstood."""
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 UNIQUE_KEYS: Final = 12
 """So few unique keys that tasks compete for them."""
@@ -28,7 +36,7 @@ RESULT_TTL_S: Final = 45
 """Longer than any fault, and short enough that a long run does not fill Redis."""
 
 SHARES: Final = {
-    "quick": 598,  # does nothing
+    "quick": 575,  # does nothing
     "sleep": 80,  # waits asynchronously
     "blocking": 30,  # blocks a thread
     "limited": 60,  # counts against limits, by a key
@@ -37,6 +45,10 @@ SHARES: Final = {
     "delayed": 40,  # has a delay
     "unique": 25,  # one at a time for each unique key
     "cancelled": 12,  # cancelled by its producer, while it waits or runs
+    "order": 8,  # spawns tasks and waits for answers, see `orders`
+    "cancelled_order": 5,  # is cancelled with its descendants
+    "poll": 5,  # lets several agents answer one turn, see `polls`
+    "price": 5,  # has an argument that only version 2 knows, see `application`
     "failing": 8,  # always fails, and ends as a dead letter
     "snoozer": 5,  # snoozes
     "overdue": 4,  # exceeds its timeout
@@ -121,6 +133,10 @@ _FACTORIES: Final[dict[str, Callable[[random.Random, int, float], PlannedTask]]]
     ),
     "limited": lambda rng, *_: _limited(rng),
     "cancelled": lambda rng, *_: _cancelled(rng),
+    "order": lambda *_: PlannedTask("order", options=PERSISTENT),
+    "cancelled_order": lambda *_: PlannedTask("cancelled_order", options=PERSISTENT),
+    "poll": lambda *_: PlannedTask("poll", options=PERSISTENT),
+    "price": lambda *_: PlannedTask("price", {"currency": "CHF"}, PERSISTENT),
     "failing": lambda *_: PlannedTask("failing", options={"max_attempts": 2}),
     "overdue": lambda *_: PlannedTask(
         "sleep", {"seconds": 5.0}, {"timeout": 0.2, "max_attempts": 2}

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
+from coordq import connect
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.reply import reply_address
 from coordq.client.client import Client
 from coordq.client.prefetch_buffer import UNREADABLE
 from coordq.engine import bus_keys, keys
 from tests.runtime.message_agents import NewListeningWorker, ReadNotes, dead_messages, replies, send
+from tests.servers import Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -107,3 +111,21 @@ def test_message_that_the_new_topology_forbids_is_returned(
     assert dead_messages(client)[0].reason.startswith("topology-denied: bob may not send to ada")
     wait_until(lambda: replies(client, "me"), what="the reply")
     assert replies(client, "me")[0][0] == "error"
+
+
+def test_worker_starts_while_redis_is_out_of_memory(
+    new_server: Callable[..., Server],
+    new_listening_worker: NewListeningWorker,
+    namespace: str,
+    notes: ReadNotes,
+) -> None:
+    """More workers are what a full Redis needs, so their groups are not refused."""
+    server = new_server(maxmemory_policy="noeviction")
+    with connect(server.url, namespace=namespace) as client:
+        client.bus.add_group(ConsumerGroup("@ada"))
+        send(client, "@ada", "hello", kind="ask", sender="bob")
+    server.config(maxmemory="1")
+
+    new_listening_worker(url=server.url)
+
+    assert wait_until(lambda: notes("reads"), what="the message") == [["hello", "bob"]]

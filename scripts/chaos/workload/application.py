@@ -1,0 +1,42 @@
+"""The agents that a worker runs, in the two versions between which the fault `deploy` switches.
+
+Version 2 has a task with one more argument, an order with one more wait, and listens to one more
+topic and one more kind of message. Producers use all of these from the start, so the first worker
+always runs version 2.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from chaos.workload.handlers import Recorder, recording_agent
+from chaos.workload.listeners import catalog_agent, listening_agents
+from chaos.workload.orders import add_cancelled_orders, add_orders, add_reviews
+from chaos.workload.polls import add_polls, poll_agents
+from coordq import Agent
+from coordq.work.handlers.context import Context
+
+
+def make_agents(folder: Path, version: int) -> dict[str, Agent]:
+    """Returns all agents by name; their handlers keep their journals in `folder`."""
+    recorder = Recorder(folder)
+    agent = recording_agent(recorder)
+    add_orders(agent, recorder, version)
+    add_cancelled_orders(agent, recorder)
+    add_reviews(agent, recorder)
+    add_polls(agent, recorder)
+    _add_price(agent, recorder, version)
+    others = *listening_agents(recorder), catalog_agent(recorder, version), *poll_agents(recorder)
+    return {one.name: one for one in (agent, *others)}
+
+
+def _add_price(agent: Agent, recorder: Recorder, version: int) -> None:
+    async def old(ctx: Context) -> None:
+        recorder.run_began(ctx)
+        recorder.run_ended(ctx)
+
+    async def new(ctx: Context, currency: str = "EUR") -> str:
+        await old(ctx)
+        return currency
+
+    agent.task(name="price")(new if version > 1 else old)
