@@ -131,3 +131,13 @@ def test_a_retried_flow_waits_again_for_tasks_outside_it(client: Client) -> None
         run_burst(client, agent)
 
     assert [client.flows.get(one).state for one in ids] == ["succeeded"] * 8
+
+
+def test_a_backlog_of_one_lets_all_through_in_turn(client: Client) -> None:
+    """The only place moves between the shards of a client's tasks and of spawned ones."""
+    client.queues.set("default", max_backlog=1)
+    with InProcessWorker(client, agent):
+        ids = [client.tasks.enqueue("span").id for _ in range(3)]
+        followers = [client.tasks.enqueue("follow", {"ids": [one]}) for one in ids]
+
+        assert [one.result(60) for one in followers] == [2] * 3

@@ -19,6 +19,7 @@ from coordq.work.checkpoints import get_checkpoints
 from coordq.work.explain_dependencies import explain_suspended, explain_waiting
 from coordq.work.explain_task import explain_task as explain
 from coordq.work.limits.limit import encode_limit_name
+from coordq.work.limits.store import LimitWait
 from coordq.work.task import Task, TaskState, read_task
 
 
@@ -36,8 +37,8 @@ def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
         (fields,) = yield get_checkpoints(shard_of(task_id), [task_id])
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
     if shards > 1 and (wait := details.limit_wait):
-        (view,) = yield from list_limits(shards, encode_limit_name(wait.view.slot))
-        details = replace(details, limit_wait=replace(wait, view=view))
+        wait = yield from _among_all_shards(namespace, shards, shard_of(task_id), wait)
+        details = replace(details, limit_wait=wait)
     seen = yield from read_stats(shards)
     shard = shard_of(task_id)
     stopped: bytes | None = yield RedisCommand(
@@ -63,6 +64,23 @@ def _explain_flow(namespace: str, shards: int, flow_id: str) -> Operation[str]:
     oldest = min(active, key=lambda one: one.since_ms)
     reason = yield from explain_task(namespace, shards, oldest.id)
     return f"Flow {view.name!r} waits for its step {oldest.key}: {reason}"
+
+
+def _among_all_shards(
+    namespace: str, shards: int, own: int, wait: LimitWait
+) -> Operation[LimitWait]:
+    """Adds the state of the limit, and the tasks of other shards that are before this one."""
+    slot, position = wait.view.slot, wait.position
+    (view,) = yield from list_limits(shards, encode_limit_name(slot))
+    lists = [keys.limit_waiting(keys.root(namespace, shard), slot) for shard in range(shards)]
+    entries = yield RedisCommand(own, ("ZRANGE", lists[own], position, position))
+    rank = (yield RedisCommand(own, ("ZSCORE", lists[own], entries[0]))) if entries else None
+    for shard in range(shards):
+        if shard != own and rank is not None:
+            position += yield RedisCommand(
+                shard, ("ZCOUNT", lists[shard], "-inf", f"({float(rank):.0f}")
+            )
+    return LimitWait(position, view)
 
 
 def _waiting(namespace: str, task: Task) -> Operation[str]:

@@ -117,6 +117,16 @@ def test_a_late_repeat_leaves_the_permit_to_a_restart(shards: ShardedNamespace) 
     assert shards.claim_all() == []
 
 
+def test_why_counts_the_tasks_before_it_on_all_shards(shards: ShardedNamespace) -> None:
+    """Each is the first of its own shard."""
+    shards.client.limits.set("task:job", concurrency=1)
+    *_, last = enqueue_in_order(shards, 0, 1, 2, 3)
+    shards[3].heartbeat(info=b'{"queues":["default"],"agents":[{"tasks":["job"]}]}')
+    shards.claim_all()
+
+    assert "2 of the 3 tasks" in shards.client.tasks.why(last)
+
+
 def test_a_late_release_does_not_free_the_next_run(shards: ShardedNamespace) -> None:
     """The request of a second run overtakes the message about the end of the first."""
     shards.client.limits.set("task:job", concurrency=1)
