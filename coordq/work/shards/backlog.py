@@ -36,7 +36,7 @@ class Backlog(NamedTuple):
 def size_of(request: TaskRequest) -> int:
     """The bytes of a task that count against `max_bytes`."""
     spec = request.template.group_args[0]
-    return len(spec if isinstance(spec, bytes) else str(spec).encode()) + 1 + len(request.args)
+    return len(str(spec).encode()) + 1 + len(request.args)
 
 
 def read_backlog(shards: int, queue: str) -> Generator[Call[Any], Any, Backlog]:

@@ -116,7 +116,7 @@ def test_a_cancel_reaches_any_depth_and_number(
         assert shard.queue().ready > 0
         run_due(shard)
     else:
-        run_operation(shard.engine, tasks.cancel(parent.id, "enough"))
+        run_operation(shard.engine, tasks.cancel(shard.engine.namespace, 1, parent.id, "enough"))
 
     assert (shard.queue().ready, shard.queue().cancelled) == (0, 400)
     shard.finish_one(parent, "cancelled")
