@@ -16,8 +16,9 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.control_exceptions import Suspended
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.handler import Handler
+from coordq.work.handlers.spawn_digest import spawn_digest
 from coordq.work.handlers.wait_state import SavedState
-from coordq.work.spawn import key_reused, spawn_digest
+from coordq.work.spawn import key_reused
 from coordq.work.spec import TaskSpec
 
 T = TypeVar("T")
@@ -142,9 +143,9 @@ class _Recorder:
             name, args, _ = name.flow_item(args)
         task_id, results = child_id(claim.id, child.key), self._results
         if task_id not in self._digests:
-            self._digests[task_id] = spawn_digest(child)
+            self._digests[task_id] = spawn_digest(child.task, child.args)
             self.spawned.append((name, args))
-        elif self._digests[task_id] != spawn_digest(child):
+        elif self._digests[task_id] != spawn_digest(child.task, child.args):
             raise key_reused(child, task_id)
         self._results_by_id[task_id] = results.get(child.key, results.get(name, _NOT_GIVEN))
         return task_id

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, TypeVar
-
-from pydantic import BaseModel
-from pydantic_core import to_json
 
 from coordq.engine.call import Call
 from coordq.errors import SpawnKeyReused, StaleClaim, TaskCancelled
 from coordq.ids import shard_of
 from coordq.work.handlers.durable_context import SpawnRequest
+from coordq.work.handlers.spawn_digest import spawn_digest
 
 T = TypeVar("T")
 
@@ -28,7 +25,7 @@ def as_spawn(
     TaskCancelled when the parent is being cancelled.
     """
     mode = ("d" if child.detached else "a") + ("!" if strict else "")
-    request = f"{claim_key} {task_id} {mode} {spawn_digest(child)} {child.key}"
+    request = f"{claim_key} {task_id} {mode} {spawn_digest(child.task, child.args)} {child.key}"
     parent = claim_key.partition("|")[0]
 
     def read(reply: Any) -> T:
@@ -74,27 +71,3 @@ def key_reused(child: SpawnRequest, first_id: str) -> SpawnKeyReused:
         key=child.key,
         id=first_id,
     )
-
-
-def spawn_digest(child: SpawnRequest) -> str:
-    """A digest of the child's name and arguments that is the same in every process."""
-    name = child.task if isinstance(child.task, str) else child.task.name
-    return hashlib.blake2b(_canonical([name, child.args or {}]), digest_size=12).hexdigest()
-
-
-def _canonical(value: Any) -> bytes:
-    """Like JSON, with keys and the members of sets in sorted order."""
-    if isinstance(value, BaseModel):
-        value = dict(iter(value))
-    elif dataclasses.is_dataclass(value):
-        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    if isinstance(value, Mapping):
-        return b"{%b}" % b",".join(sorted(map(_canonical, value.items())))
-    if isinstance(value, set | frozenset):
-        return b"[%b]" % b",".join(sorted(map(_canonical, value)))
-    if isinstance(value, list | tuple):
-        return b"[%b]" % b",".join(map(_canonical, value))
-    if isinstance(value, str):
-        return ascii(str.__str__(value)).encode()
-    # the text of an unknown object may hold its address, which differs from run to run
-    return to_json(value, bytes_mode="hex", fallback=lambda other: type(other).__name__)

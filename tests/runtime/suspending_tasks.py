@@ -67,6 +67,17 @@ AGENT = """
         return done
 
     @agent.task(isolation="process")
+    def killed_loop(ctx: Context) -> list:
+        '''Dies right after its first checkpoint.'''
+        ids = ctx.state or []
+        while len(ids) < 2:
+            ids = [*ids, ctx.spawn("echo", {"text": ctx.wait_approval()})]
+            ctx.checkpoint(ids)
+            if len(ids) == 1:
+                os.kill(os.getpid(), 9)
+        return ctx.wait_for(ids)
+
+    @agent.task(isolation="process")
     async def apart(ctx: Context, path: str) -> list:
         '''Fails between two checkpoints, in a process of its own.'''
         if ctx.state is None:

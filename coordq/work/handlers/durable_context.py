@@ -9,18 +9,25 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
-from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, NoDurableContext
-from coordq.ids import is_id
+from coordq.errors import (
+    InvalidArguments,
+    InvalidInput,
+    InvalidOption,
+    NoDurableContext,
+    SpawnKeyReused,
+)
+from coordq.ids import child_id, is_id
 from coordq.json_fields import read_json
 from coordq.names import check_key, check_name
 from coordq.suggestions import closest
 from coordq.work.flow.result_refs import ParentOutcome
+from coordq.work.handlers.call_site import find_call_site
 from coordq.work.handlers.control_exceptions import Suspended
-from coordq.work.handlers.wait_state import Waits, dump_checkpoint, task_error
+from coordq.work.handlers.wait_state import SPAWN, Waits, dump_checkpoint, task_error
 from coordq.work.options import INSTEAD_OF_CELERY, NAMES
 
 T = TypeVar("T")
@@ -64,7 +71,10 @@ class ContextBackendProtocol(Protocol):
         """Add planned tasks and edges to the claim's flow."""
 
     def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> Coroutine[Any, Any, None]:
-        """Keep the records of tasks for as long as the claim's task can run again."""
+        """Keep the records of tasks for as long as the claim's task can run again.
+
+        Those of its flow that have failed count as handled from now on.
+        """
 
     def get_outcomes(
         self, ids: Sequence[str], /
@@ -141,9 +151,10 @@ class DurableContext:
         Raises InvalidInput, PayloadTooLarge, RedisFull.
         """
         body = dump_checkpoint(self._claim.spec.name, state)
+        site = find_call_site()
 
         async def save(backend: ContextBackendProtocol) -> None:
-            await backend.checkpoint(self._claim, self._waits_of_run().with_occurrences(body))
+            await backend.checkpoint(self._claim, self._waits_of_run().with_occurrences(body, site))
             self._waits_of_run().set_state(read_json(body))  # as a later run will find it
 
         return self._run_on_backend("checkpoint", save)
@@ -174,14 +185,16 @@ class DurableContext:
         options: as in coordq.TaskOptions.
 
         Raises InvalidInput, FlowEnded, DependencyCycle, RedisFull, and SpawnKeyReused if the key
-        was used with another task or other arguments, in this run or an earlier one.
+        was used with another task or other arguments, in this run or an earlier one. A loop that
+        continues from checkpoints needs keys for children that are equal.
         """
         check_key(key)
         _check_spawn(task, args, options)
-        child_key = self._waits_of_run().key("spawn", key)
-        child_key = self._waits_of_run().key_for_flow_end(child_key)
         after_ids = tuple(_id_of(one) for one in ((after,) if isinstance(after, str) else after))
-        child = SpawnRequest(task, args, child_key, bool(key), after_ids, options, detached)
+        child = SpawnRequest(task, args, key, bool(key), after_ids, options, detached)
+        child = replace(
+            child, key=self._waits_of_run().key_for_flow_end(key or self._key_by_order(child))
+        )
         return self._run_on_backend("spawn", lambda backend: backend.spawn(self._claim, child))
 
     def add_tasks(self, steps: Sequence[Any], edges: Sequence[Any]) -> Any:
@@ -225,6 +238,9 @@ class DurableContext:
             if unfinished:
                 wait.ids = tuple(dict.fromkeys(unfinished))
                 raise self._waits_of_run().suspend(wait)
+            failed = [one for one, outcome in found.values() if outcome.state != "succeeded"]
+            if failed and self.flow_id:  # they may have ended since the call above
+                await backend.keep_tasks(self._claim, failed)
             outcomes = [_result(one, found[one][1], return_errors) for one in ids]
             return outcomes[0] if single else outcomes
 
@@ -235,8 +251,8 @@ class DurableContext:
 
         Each call needs an approval of its own, also with the same key.
 
-        key: what is to be approved. Approvals without one differ only by their order, which a
-            deploy may change.
+        key: what is to be approved. Without one, an approval holds only for the code that asked:
+            it is asked for again after a deploy has changed the handler.
 
         Raises ApprovalRejected, WaitExpired.
         """
@@ -264,6 +280,25 @@ class DurableContext:
             self._waits = Waits(getattr(self._claim, "saved_state", None))
         return self._waits
 
+    def _key_by_order(self, child: SpawnRequest) -> str:
+        from coordq.work.handlers.spawn_digest import spawn_digest
+
+        waits, site = self._waits_of_run(), find_call_site()
+        counter = waits.counter(SPAWN)
+        number = counter.count(
+            site, spawn_digest(child.task, child.args), may_skip=waits.state_was_read
+        )
+        if waits.state_was_read and (first := counter.equal_earlier_round(site)):
+            key = waits.key_for_flow_end(f"{SPAWN}.{first}")
+            raise SpawnKeyReused(
+                "ctx.spawn: this loop has spawned the same task with the same arguments before a "
+                "checkpoint, and a run that continues from there could not tell the two apart. "
+                "Give each its own key=, such as the number of the round.",
+                key=key,
+                id=child_id(self._claim.id, key),
+            )
+        return f"{SPAWN}.{number}"
+
     def _wait(
         self,
         kind: str,
@@ -277,7 +312,11 @@ class DurableContext:
         if kind == "signal":
             check_name("signal", name)
         question = f"{kind} {_digest(ids) if ids else name} {key}"
-        occurrence = self._waits_of_run().next_occurrence(question)
+        waits, site = self._waits_of_run(), find_call_site()
+        names_round = site.may_differ_by_round(key, name, *ids)
+        occurrence = waits.next_occurrence(question, site, names_round=names_round)
+        if kind == "approval" and not key:
+            question = f"@{site.id} {question}"
         key = key or f"{name or kind}.{occurrence}"
         return Suspended(
             kind, key, name=name, timeout=timeout, question=question, occurrence=occurrence

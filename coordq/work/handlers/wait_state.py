@@ -5,15 +5,15 @@ each wait is in HASH checkpoint:<id> under `w:<id of the wait>`. There the same 
 next run, and continues at once.
 
 The id of a wait is its question and its occurrence. The question is the kind, the signal or tasks
-that it waits for, and the handler's key. The occurrence numbers equal questions from 1. A loop that
-continues from a checkpoint leaves out earlier occurrences, so a checkpoint stores their number.
+that it waits for, and the handler's key. The occurrence numbers equal questions from 1, see
+`call_counter.py`. Only its place says what an approval without a key is about, so its id begins
+with `@<call site> `.
 """
 
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -22,10 +22,14 @@ from coordq.errors import ApprovalRejected, CoordqError, TaskCancelled, TaskFail
 from coordq.json_fields import JSONFields, read_json
 from coordq.stored_data import check_shape
 from coordq.work.flow.result_refs import ParentOutcome
+from coordq.work.handlers.call_counter import SHAPE, CallCounter
+from coordq.work.handlers.call_site import CallSite
 from coordq.work.handlers.control_exceptions import Suspended
 
 STATE: Final = "state"
 WAIT: Final = "w:"
+SPAWN: Final = "spawn"
+"""Spawns without a key are counted like a question."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +41,8 @@ class SavedState(JSONFields):
     results: Mapping[str, Mapping[str, Any] | None] = field(default_factory=dict)
     """Results of waits, by id: {"value": ...} or {"error": ..., "by": ..., "note": ...}. None: the
     wait failed, and is repeated because the task was requeued."""
-    occurrences: Mapping[str, Sequence[int]] = field(default_factory=dict)
-    """By question: how often it was asked before the first checkpoint after it, and the last."""
+    occurrences: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """By question: its CallCounter at the last checkpoint."""
     round: int = 0
     """Of a callback: differs for each end of its flow, and is 0 for the first."""
 
@@ -54,7 +58,7 @@ def read_saved_state(fields: Mapping[str, bytes]) -> SavedState:
         if name.startswith(WAIT)
     }
     state, _, counts = fields.get(STATE, b"null").partition(b"\n")
-    occurrences = check_shape(read_json(counts or b"{}"), {str: [int]})
+    occurrences = check_shape(read_json(counts or b"{}"), {str: SHAPE})
     return SavedState(read_json(state), came, occurrences, int(fields.get("round", 0)))
 
 
@@ -70,9 +74,9 @@ class Waits:
     """The waits of one run."""
 
     __slots__ = (
-        "_asked",
-        "_checkpointed",
-        "_counts",
+        "_answered",
+        "_counters",
+        "_loops_continued",
         "_published",
         "_saved",
         "_state_digest",
@@ -83,9 +87,11 @@ class Waits:
 
     def __init__(self, saved_state: SavedState | None = None) -> None:
         self._saved = saved_state or _EMPTY
-        self._counts: Counter[str] = Counter()
-        self._asked: Counter[str] = Counter()
-        self._checkpointed = dict(self._saved.occurrences)
+        self._counters: dict[str, CallCounter] = {}
+        self._loops_continued: set[str] = set()
+        self._answered = {
+            one.partition(" ")[2] if one.startswith("@") else one for one in self._saved.results
+        }
         self.set_state(self._saved.state)
         self.state_was_read = False
         """Whether the handler knows its checkpoint, and so may leave out what came before it."""
@@ -109,40 +115,37 @@ class Waits:
         self._published[topic, since] = found
         return found
 
-    def key(self, kind: str, given: str = "") -> str:
-        """The key of the next spawn: the given one, or one by order."""
-        if given:
-            return given
-        self._counts[kind] += 1
-        return f"{kind}.{self._counts[kind]}"
-
     def key_for_flow_end(self, key: str) -> str:
         """The key of a spawn or publish. In a callback it is new after each retry of the flow."""
         return f"{key}:{self._saved.round}" if self._saved.round else key
 
-    def next_occurrence(self, question: str) -> int:
-        """Count a wait, and return its number among those with the same question."""
-        if self._continues_from_checkpoint(question):
-            self._asked |= Counter({one: n[-1] for one, n in self._saved.occurrences.items()})
-        self._asked[question] += 1
-        return self._asked[question]
+    def counter(self, question: str) -> CallCounter:
+        """The counter of the waits with that question, or of SPAWN."""
+        if question not in self._counters:
+            saved, answered = self._saved.occurrences.get(question), self._answered
+            self._counters[question] = CallCounter(saved, lambda n: f"{question}#{n}" in answered)
+        return self._counters[question]
 
-    def _continues_from_checkpoint(self, question: str) -> bool:
-        """Whether the run has come to a question that an earlier run asked after a checkpoint."""
-        if not self.state_was_read or self._asked[question]:
-            return False
-        before = self._saved.occurrences.get(question, (0,))[0]
-        return f"{question}#{before + 1}" in self._saved.results
+    def next_occurrence(self, question: str, site: CallSite, *, names_round: bool) -> int:
+        """Count a wait, and return its number among those with the same question.
 
-    def with_occurrences(self, state: bytes) -> bytes:
-        """A checkpoint as it is stored: after waits, a second line has their numbers."""
-        for question, count in self._asked.items():
-            if f"{question}#1" in self._saved.results:
-                first, last = self._checkpointed.get(question, (count, count))
-                self._checkpointed[question] = (first, max(last, count))
-        if not self._checkpointed:
-            return state
-        return state + b"\n" + json.dumps(self._checkpointed).encode()
+        names_round: the question may differ in each round of a loop. Then the same question is
+        the same round, unless it is known to come twice, or the loop is past its checkpoint.
+        """
+        repeats = f"{question}#2" in self._answered or bool(site.loops & self._loops_continued)
+        counter = self.counter(question)
+        number = counter.count(site, may_skip=self.state_was_read and (repeats or not names_round))
+        if names_round and counter.is_past_checkpoint and f"{question}#1" in self._answered:
+            self._loops_continued |= site.loops
+        return number
+
+    def with_occurrences(self, state: bytes, site: CallSite) -> bytes:
+        """A checkpoint as it is stored: after waits and spawns, a second line counts them."""
+        stored = dict(self._saved.occurrences)
+        asked = {one.rpartition("#")[0] for one in self._answered} | {SPAWN}
+        for question in asked & self._counters.keys():
+            stored[question] = self._counters[question].store(site)
+        return state + b"\n" + json.dumps(stored).encode() if stored else state
 
     def has_result(self, wait_id: str) -> bool:
         """Whether a wait has a result."""

@@ -295,3 +295,17 @@ def test_a_task_waits_for_one_of_another_shard(
         done = ended(client, handle.id)
 
         assert (done.state, done.attempt) == ("succeeded", 1)
+
+
+def test_a_loop_that_is_killed_after_a_checkpoint_asks_and_spawns_anew(
+    new_worker: NewWorker, client: Client, tmp_path: Path
+) -> None:
+    """Each run is a process of its own, and all must agree on the places of the calls."""
+    lasting(new_worker, tmp_path, concurrency=1)
+    handle = client.tasks.enqueue("killed_loop")
+
+    for times, region in enumerate(("eu", "us"), 1):
+        wait_until_suspended(client, handle.id, times=times)
+        client.tasks.approve(handle.id, value=region)
+
+    assert handle.result(timeout=60) == ["eu", "us"]

@@ -88,9 +88,10 @@ def test_the_checkpoint_and_results_of_waits_are_separate() -> None:
 
 def test_calls_without_a_key_are_numbered_by_kind() -> None:
     """The numbers are the same in every run, and do not depend on waits with a key."""
-    waits = Waits()
+    ctx = context()
+    calls = [("time", ""), ("tasks", ""), ("time", "own"), ("time", "")]
 
-    keys = [waits.key("time"), waits.key("tasks"), waits.key("time", "own"), waits.key("time")]
+    keys = [ctx._wait(kind, key, timeout=1).key for kind, key in calls]
 
     assert keys == ["time.1", "tasks.1", "own", "time.2"]
 

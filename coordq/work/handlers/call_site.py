@@ -1,0 +1,152 @@
+"""Finds where in its code a handler calls its context, and in which loops.
+
+It reads bytecode, because a deploy may replace the source files under a running worker.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType, FrameType
+from typing import Final
+
+from coordq.content_hash import digest
+
+_CALLERS: Final = ("coordq.work.", "coordq.runtime.", "coordq.testing.", "asyncio.", "concurrent.")
+_NO_NEXT: Final = (
+    "JUMP_FORWARD",
+    "JUMP_BACKWARD",
+    "RETURN_VALUE",
+    "RETURN_CONST",
+    "RAISE",
+    "RERAISE",
+)
+_ACCESS: Final = re.compile("(LOAD|STORE)_(?:FAST|DEREF)")
+_WRAPPER: Final = inspect.CO_VARARGS | inspect.CO_VARKEYWORDS
+
+
+@dataclass(frozen=True, slots=True)
+class CallSite:
+    """A place in a handler, with the calls that lead to it."""
+
+    id: str
+    """The same in all processes, until one of the functions changes. Comments are no change."""
+    functions: Mapping[str, str]
+    """A digest of the code of each function by its name, the outermost first."""
+    loops: frozenset[str]
+    uses_loop_variable: bool
+    """Whether the call reads a variable that a loop around it assigns."""
+    literals: frozenset[str]
+    """The texts that the functions contain, and the empty one."""
+
+    def may_differ_by_round(self, *texts: str) -> bool:
+        """Whether these arguments of the call are computed, perhaps from a loop's variable."""
+        return self.uses_loop_variable and not self.literals.issuperset(texts)
+
+    def shares_loop(self, other: CallSite) -> bool:
+        """Whether it is in a loop around `other`. It may be, if it is in another asyncio task."""
+        if list(self.functions)[:1] != list(other.functions)[:1]:
+            return bool(other.loops)
+        return bool(self.loops & other.loops)
+
+
+def find_call_site() -> CallSite:
+    """The place from which a handler has called the context's method that runs now."""
+    frame, frames = inspect.currentframe(), []
+    while frame and _module_of(frame).startswith("coordq.work.handlers."):
+        frame = frame.f_back
+    while frame and not _module_of(frame).startswith(_CALLERS):
+        frames.append((frame.f_code, frame.f_lasti))
+        frame = frame.f_back
+    return _call_site(tuple(reversed(frames)))
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+@lru_cache(maxsize=1024)
+def _call_site(frames: tuple[tuple[CodeType, int], ...]) -> CallSite:
+    path, functions, loops = "", {}, set()
+    uses_variable, literals = False, {""}
+    for code, offset in frames:
+        steps = [one for one in dis.Bytecode(code) if one.opname not in ("NOP", "EXTENDED_ARG")]
+        functions[code.co_qualname] = digest([(one.opname, _operand(one)) for one in steps])
+        # by position, as the compiler copies the condition of `while` and the body of `finally`
+        position = [one.positions for one in steps if one.offset <= offset][-1]
+        same = [number for number, one in enumerate(steps) if one.positions == position]
+        if any(_calls_itself(code, one) for one in steps):
+            loops.add(code.co_qualname)
+            uses_variable = True
+        literals.update(one for one in code.co_consts if isinstance(one, str))
+        loop = _loop_around(code, [steps[number].offset for number in same])
+        if loop and code.co_flags & _WRAPPER != _WRAPPER:  # a decorator repeats the whole handler
+            loops.add(f"{path} {min(loop)}")
+            assigned = _variables("STORE", (one for one in steps if one.offset in loop))
+            read = _variables("LOAD", (one for one in steps if _is_within(one, position)))
+            uses_variable |= bool(assigned & read)
+        path = digest(path, functions[code.co_qualname], same[0])
+    return CallSite(path, functions, frozenset(loops), uses_variable, frozenset(literals))
+
+
+def _variables(action: str, steps: Iterable[dis.Instruction]) -> set[str]:
+    """The local variables that instructions LOAD or STORE. One instruction may name two."""
+    return {
+        name
+        for one in steps
+        for done, name in zip(_ACCESS.findall(one.opname), one.argrepr.split(", "), strict=False)
+        if done == action
+    }
+
+
+def _is_within(step: dis.Instruction, call: dis.Positions | None) -> bool:
+    line, _, column, _ = (one or 0 for one in step.positions or dis.Positions())
+    first, last, start, end = (one or 0 for one in call or dis.Positions())
+    return (first, start) <= (line, column) <= (last, end)
+
+
+def _operand(step: dis.Instruction) -> str:
+    if step.opcode in dis.hasjrel or isinstance(step.argval, CodeType):
+        return ""
+    if isinstance(step.argval, frozenset):
+        return repr(sorted(map(repr, step.argval)))
+    return step.argrepr or str(step.arg)
+
+
+def _calls_itself(code: CodeType, step: dis.Instruction) -> bool:
+    return step.opname == "LOAD_GLOBAL" and step.argval == code.co_name and "NULL" in step.argrepr
+
+
+def _loop_around(code: CodeType, offsets: list[int]) -> set[int]:
+    """The offsets of the outermost loop that one of these instructions is in; empty: none."""
+    bytecode = dis.Bytecode(code)
+    steps = list(bytecode)
+    awaits = {one.offset for one in steps if one.opname == "SEND"}  # each is a small loop itself
+    edges = [(a.offset, b.offset) for a, b in pairwise(steps) if not a.opname.startswith(_NO_NEXT)]
+    edges += [
+        (a.offset, a.argval) for a in steps if a.opcode in dis.hasjrel and a.argval not in awaits
+    ]
+    for entry in getattr(bytecode, "exception_entries", ()):
+        edges += [(offset, entry.target) for offset in range(entry.start, entry.end, 2)]
+    backwards = [(end, start) for start, end in edges]
+    cycles = (_reachable(edges, one) & _reachable(backwards, one) for one in offsets)
+    return max(cycles, key=len)
+
+
+def _reachable(edges: list[tuple[int, int]], start: int) -> set[int]:
+    targets = defaultdict(set)
+    for source, target in edges:
+        targets[source].add(target)
+    found: set[int] = set()
+    pending = [start]
+    while pending:
+        new = targets[pending.pop()] - found
+        found |= new
+        pending += new
+    return found
