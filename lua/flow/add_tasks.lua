@@ -240,6 +240,7 @@ local function write_new_steps(steps, edges)
   for i, step in ipairs(steps) do
     if adder and option(adder, 'E') then step.spec = step.spec .. ' E=x' end
     if has_children[step.id] then add_flag(step, 'm') end
+    if adder and string.find(ARGV[2], ' ', 1, true) then add_flag(step, 'j') end
     if is_retrying then add_flag(step, 'z') end
     step.mailbox = mailbox ~= '' and mailbox or nil
     ids[i] = step.id

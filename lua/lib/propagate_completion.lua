@@ -14,7 +14,9 @@ alternative, a the task whose alternative it is, D delay after its parents, w wh
 
 A failure has to be handled: by an alternative, by a child that runs after failures, or by a child that continues
 anyway. A child that fails because of it passes it on to its own children. A failure that nothing handles makes the
-flow fail: field unhandled of flow:<id>.
+flow fail: field unhandled of flow:<id>. The task has the flag b then. If a handler of the flow waits for it after all,
+work/keep_tasks changes that to a: handled, also after a retry. A cancelled step counts as a failure if no other step
+decides what follows from it, unless it was spawned (flag j): handlers cancel children that they do not need.
 
 Callbacks have no edges. Option E says at which outcome one runs, s or f, and is x for a task that a callback has
 spawned; the field callbacks has their ids in a row. When only they are left, the field outcome is set, which nothing
@@ -80,7 +82,14 @@ local function make_flows()
     local sources = parent.task and edge_sources_of(parent.task, {}) or { KEYS[1] .. 'children:' .. parent.id }
     if #sources == 0 then return true end
     local texts, more = read_page(sources, parent.edges_done, budget)
-    for _, text in ipairs(texts) do edges[#edges + 1] = resolver.parse_edge(text, parent) end
+    for _, text in ipairs(texts) do
+      local edge = resolver.parse_edge(text, parent)
+      edges[#edges + 1] = edge
+      -- neither an edge for failures nor one that was removed decides about a cancelled step
+      if parent.ended == 'c' and (edge.on == 's' or edge.on == 'a' and edge.policy ~= 'i') then
+        parent.is_passed_on = true
+      end
+    end
     parent.edges_done = parent.edges_done + #texts
     budget = budget - #texts
     return not more
@@ -94,14 +103,29 @@ local function make_flows()
     if parent.task then wake_workers(parent.task.queue, ready_list_of(parent.task), 1) end
   end
 
+  local function is_cancelled_step(parent)
+    local task = parent.task
+    if parent.ended ~= 'c' or string.find(task.flags, 'j', 1, true) or option(task, 'E') then return false end
+    return not option(task, 'a') or string.find(task.flags, 'v', 1, true) ~= nil
+  end
+
+  local function count_unhandled(parent)
+    count_for_flow(parent.flow, 'unhandled', 1)
+    local task = parent.flow ~= '' and load_record(parent.id)
+    if not task then return end
+    add_flag(task, 'b')
+    redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task), 'KEEPTTL')
+  end
+
   -- To be called when every edge of a parent has been fired.
   local function finish_parent(parent)
     if parent.resumed then redis.call('HDEL', KEYS[1] .. 'edge-progress', parent.id) end
     local task = parent.task
     if not task then return end
     if parent.resumed then get_retention().review(task.id) end
-    if parent.failed then
-      if not parent.is_handled and not parent.is_passed_on then count_for_flow(parent.flow, 'unhandled', 1) end
+    if parent.failed or is_cancelled_step(parent) then
+      if string.find(task.flags, 'a', 1, true) then parent.is_handled = true end
+      if not parent.is_handled and not parent.is_passed_on then count_unhandled(parent) end
       if parent.is_handled and parent.ended == 'f' then count_for_flow(parent.flow, 'handled', 1) end
     end
     if parent.flow == '' and string.find(task.flags, 'm', 1, true) then

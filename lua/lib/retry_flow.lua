@@ -35,14 +35,19 @@ local function make_retry(flow, flows)
   -- Whether a task failed or was cancelled by itself, and so is left as it is by a partial retry.
   local function ended_by_itself(task)
     if not string.find('fc', task.state, 1, true) or string.find(task.flags, '[ou]') then return false end
+    if task.state == 'c' and string.find(task.flags, 'c', 1, true) then -- it follows the task that spawned it
+      local spawner = redis.pcall('ZRANGEBYSCORE', KEYS[1] .. 'needed-by:' .. task.id, 0, 0, 'LIMIT', 0, 1)[1]
+      spawner = spawner and load_record(spawner)
+      if spawner and not string.find('sfc', spawner.state, 1, true) then return false end
+    end
     local first = option(task, 'a')
     first = first and load_record(first)
     return not first or first.state == 'f'
   end
 
   -- Removes edges to tasks that were told of the end and must not be told again: those outside the flow, and suspended
-  -- ones. stays: its failure stays, and an edge to itself records that a suspended task has handled it.
-  local function remove_notified_edges(task, stays)
+  -- ones. Flag a records that one of these has handled its failure; the caller writes the record.
+  local function remove_notified_edges(task)
     if not string.find(task.flags, 'z', 1, true) or not string.find(task.flags, 'm', 1, true) then return end
     if redis.call('HEXISTS', KEYS[1] .. 'edge-progress', task.id) == 1 then return end
     local children_key, was_awaited = KEYS[1] .. 'children:' .. task.id, false
@@ -53,13 +58,13 @@ local function make_retry(flow, flows)
       if not is_kept then redis.call('LREM', children_key, 0, edge) end
       was_awaited = was_awaited or string.sub(edge, 24, 24) == 'w'
     end
-    if stays and was_awaited then redis.call('RPUSH', children_key, task.id .. 'aw') end
+    if was_awaited and task.state ~= 's' then add_flag(task, 'a') end
   end
 
   -- flags: to be added; the record must have one at least.
   local function reset_to_waiting(task, flags)
     redis.call('ZREM', KEYS[1] .. 'dead', task.id)
-    task.flags = string.gsub(task.flags, '[^rdsmn]', '') .. flags
+    task.flags = string.gsub(task.flags, '[^ajrdsmn]', '') .. flags
     task.state, task.version, task.since, task.worker = 'w', task.version + 1, now, '-'
     task.attempt, task.crashes, task.fence, task.mailbox = 0, 0, '0', '-'
     if has_checkpoint(task) then clear_failed_waits(task) end
@@ -92,7 +97,7 @@ local function make_retry(flow, flows)
     local callback = option(task, 'E')
     local stays = is_partial and not callback and ended_by_itself(task)
     persist_task(task.id)
-    remove_notified_edges(task, stays)
+    remove_notified_edges(task)
     clear_edge_progress(task.id)
     local other = stays and option(task, 'k') and load_record(option(task, 'k'))
     if replaced(task) or other and string.find(other.flags, 'v', 1, true) then
@@ -109,6 +114,7 @@ local function make_retry(flow, flows)
     end
     add_flag(task, 'z')
     add_flag(task, 'y')
+    task.flags = string.gsub(task.flags, 'b', '')
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))
   end
 

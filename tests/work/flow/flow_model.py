@@ -88,10 +88,16 @@ class FlowModel:
         state = self.states[step.id]
         if state == SKIPPED and "ignored" in [self.effect(edge) for edge in step.parents]:
             return True
-        if state not in FAILURES or self.final(step.id) != step.id:
+        if state not in {*FAILURES, "cancelled"} or self.final(step.id) != step.id:
             return False
         edges = (edge for child in self.steps for edge in child.parents)
         own = [edge for edge in edges if self.final(edge.parent) == step.id]
+        if state == "cancelled":
+            ran = not step.is_fallback or self.states[self.primary_of[step.id].id] == "failed"
+            return ran and all(
+                edge.on == "failure" or (edge.on, edge.policy) == ("always", "ignore")
+                for edge in own
+            )
         return not any(self._handles_failure(edge) for edge in own)
 
     def _handles_failure(self, edge: Edge) -> bool:

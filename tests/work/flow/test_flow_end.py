@@ -247,3 +247,69 @@ def test_a_callback_spawns_and_publishes_anew_at_each_end(redis_url: str, namesp
                 handle.retry()
 
     assert pages == ["inner.each.1: Reject: no"] * 2
+
+
+@pytest.mark.parametrize("has_clean_up", [False, True])
+def test_a_cancelled_last_step_fails_its_flow(
+    redis_url: str, namespace: str, *, has_clean_up: bool
+) -> None:
+    """Its work was not done, so nobody may be told of a success."""
+    flow = Flow("f")
+    last = flow.task(give, key="last")
+    if has_clean_up:
+        flow.task(give, after=last, on="failure")
+    flow.on_success(give, key="cheer")
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        handle = client.flows.run(flow)
+        client.tasks.cancel(handle.get().step("last").id, reason="too dear")
+        view = handle.get()
+
+    assert (view.state, view.step("cheer").state) == ("failed", "skipped")
+    assert view.cause == "last: cancelled: too dear"
+
+
+@agent.task
+async def tolerate(ctx: Context) -> None:
+    """Cancels one child, and waits for two others only after they have failed."""
+    await ctx.client.tasks.cancel(await ctx.spawn("delegate", {"depth": 0}))
+    bad = await ctx.spawn(give, {"value": "bad"})
+    never = await ctx.spawn(give, after=[bad])
+    await ctx.wait_approval("go")
+    for _ in range(2):
+        await ctx.wait_for([bad, never], return_errors=True)
+
+
+@agent.task
+async def delegate(ctx: Context, depth: int) -> None:
+    """Waits for a chain of descendants, the last of which waits for a signal."""
+    if depth:
+        await ctx.wait_for(await ctx.spawn("delegate", {"depth": depth - 1}))
+    else:
+        await ctx.wait_signal("go")
+
+
+@pytest.mark.parametrize("then", ["", "requeue", "retry"])
+def test_what_handlers_cope_with_does_not_fail_a_flow(
+    redis_url: str, namespace: str, then: str
+) -> None:
+    """It hides no other failure, and outlasts the requeue of a step with cancelled descendants."""
+    flow = Flow("f")
+    flow.task(tolerate, key="tolerant")
+    flow.task(delegate, {"depth": 2}, key="other")
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        handle = client.flows.run(flow)
+        run_burst(client, agent)
+        client.tasks.approve(handle.get().step("tolerant").id)
+        other = handle.get().step("other").id
+        if then:
+            client.tasks.cancel(other)
+            run_burst(client, agent)
+            assert handle.get().state == "failed"
+        if then == "requeue":
+            client.tasks.retry(other)
+        elif then == "retry":
+            handle.retry()
+        client.tasks.signal("go", ttl=600)
+        run_burst(client, agent)
+
+        assert handle.get().state == "succeeded"

@@ -14,8 +14,8 @@ from coordq.client.operations.run_operation import run_operation
 from coordq.errors import QueueFull, SpawnKeyReused, StaleClaim, TaskCancelled
 from coordq.work.claim import Claim
 from coordq.work.flow import store
-from coordq.work.handlers.durable_context import SpawnRequest
-from coordq.work.spawn import keep_tasks, spawn_digest
+from coordq.work.handlers.spawn_digest import spawn_digest
+from coordq.work.spawn import keep_tasks
 from tests.waiting import wait_until
 from tests.work.flow_client import FlowClient, step
 from tests.work.shard_client import ShardClient
@@ -69,9 +69,7 @@ def test_equal_sets_are_equal_arguments() -> None:
     """Another process iterates over a set in another order. The order of a list counts."""
 
     def digest(value: Any) -> str:
-        return spawn_digest(
-            SpawnRequest("t", {"v": value}, "k", has_key=True, after=(), options={})
-        )
+        return spawn_digest("t", {"v": value})
 
     assert digest({0, 8}) == digest({8} | {0})
     assert digest([0, 8]) != digest([8, 0])

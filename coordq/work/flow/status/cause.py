@@ -12,7 +12,7 @@ NAMED_MAX: Final = 5
 
 
 def causing_steps(view: FlowView) -> list[StepView]:
-    """Steps that failed, and cancelled ones that others needed. Handled failures come last."""
+    """Steps that failed, and cancelled ones that no step ran after. Handled failures come last."""
     needed: set[str] = set()
     handled: set[str] = set()
     for edge in view.edges:
@@ -20,7 +20,11 @@ def causing_steps(view: FlowView) -> list[StepView]:
         if parent is not None and child is not None and not child.is_callback:
             never_ran = child.state == SKIPPED or child.reason == "parent-failed"
             (needed if never_ran else handled).add(view.effective_step(parent).id)
-    cancelled = (step for step in view.steps if step.id in needed and _was_cancelled(step))
+    cancelled = [step for step in view.steps if _was_cancelled(step)]
+    last = [
+        step for step in cancelled if step.id not in handled and view.outcome == TaskState.FAILED
+    ]
+    cancelled = [step for step in cancelled if step.id in needed] or last
     gone = (step for step in view.steps if step.state == GONE)
     found = [step for step in (*view.failures(), *cancelled, *gone) if not step.is_callback]
     return sorted(found, key=lambda step: step.id in handled and step.id not in needed)
