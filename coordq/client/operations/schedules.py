@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from coordq.client.operations.operation import Operation
-from coordq.client.operations.shared_backlog import find_room
+from coordq.client.operations.shared_backlog import find_room, full_error
 from coordq.engine.call import Call
 from coordq.errors import Conflict, InvalidSchedule, QueueFull, ScheduleNotFound, UnrecognizedData
 from coordq.fleet.election import get_leader
@@ -217,7 +217,7 @@ def trigger(namespace: str, shards: int, name: str) -> Operation[EnqueueResult]:
                 raise
             request = view.schedule.task_request(0, shard=shard)
             if full := (yield from find_room(namespace, shards, [request])):
-                raise full.full_error(request.template.spec.queue) from error
+                raise full_error(full, request.template.spec.queue) from error
             continue
         if done.outcome == "fired":
             return EnqueueResult(done.detail)

@@ -10,8 +10,9 @@ from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import Call, blocking
+from coordq.errors import QueueFull
 from coordq.ids import shard_of
-from coordq.work.enqueue import EnqueueResult, TaskRequest, enqueue_many
+from coordq.work.enqueue import EnqueueResult, TaskRequest, enqueue_many, queue_full_error
 from coordq.work.shards.backlog import Backlog, read_backlog, rebalance, shed_for, size_of
 
 CHECK_S: Final = 0.1
@@ -34,6 +35,12 @@ def find_room(
     return None
 
 
+def full_error(backlog: Backlog, queue: str) -> QueueFull:
+    """Returns the error for a task that does not fit."""
+    facts = (backlog.tasks, backlog.max_backlog, backlog.bytes, backlog.max_bytes)
+    return queue_full_error((b"full", queue.encode(), *facts))
+
+
 def enqueue_one(
     namespace: str, shards: int, request: TaskRequest, make_call: Callable[..., Call[EnqueueResult]]
 ) -> Operation[EnqueueResult]:
@@ -49,7 +56,7 @@ def enqueue_one(
                 if too_large or not (yield from shed_for(shards, request)):
                     mode = "shed-now"
             elif template.on_full == "reject" or monotonic() >= deadline:
-                raise full.full_error(template.spec.queue)
+                raise full_error(full, template.spec.queue)
             else:
                 yield from _wait(namespace, shards, request, min(deadline, monotonic() + BLOCK_S))
         result = yield make_call(request, on_full=mode)
@@ -66,7 +73,7 @@ def enqueue_rest(
             some = [one for one in rest if one.template.spec.queue == queue]
             if full := (yield from find_room(namespace, shards, some)):
                 if mode == "reject":
-                    raise full.full_error(queue)
+                    raise full_error(full, queue)
                 return results
         again = iter((yield enqueue_many(rest, on_full=mode)))
         results = [next(again) if result.no_room else result for result in results]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coordq.engine.call import Call
-from coordq.errors import QueueFull
 from coordq.ids import new_id, shard_of
-from coordq.work.enqueue import TaskRequest, queue_full_error
+
+if TYPE_CHECKING:  # only for annotations
+    from coordq.work.enqueue import TaskRequest
 
 
 class Backlog(NamedTuple):
@@ -26,11 +27,6 @@ class Backlog(NamedTuple):
         return not (
             0 < self.max_backlog < self.tasks + tasks or 0 < self.max_bytes < self.bytes + size
         )
-
-    def full_error(self, queue: str) -> QueueFull:
-        """The error for a task that does not fit."""
-        facts = (self.tasks, self.max_backlog, self.bytes, self.max_bytes)
-        return queue_full_error((b"full", queue.encode(), *facts))
 
 
 def size_of(request: TaskRequest) -> int:
