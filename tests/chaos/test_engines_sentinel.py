@@ -51,10 +51,10 @@ def test_a_failover_under_load_loses_nothing_that_a_replica_had(
         with Producer(client, log) as producer:
             producer.durability = "replica"
             log.wait_for_runs(50)
+            wait_until(lambda: len(producer.confirmed) >= 50, what="what a replica has")
 
             sentinel_group.fail_over()
             producer.wait_for(50)
-            wait_until(lambda: len(producer.confirmed) >= 50, what="what a replica has")
         gone = log.check(client, producer.acknowledged, may_be_gone=True)
 
         assert not producer.confirmed & set(gone)

@@ -167,7 +167,7 @@ def test_flow_fails_if_no_agent_answers(client: Client) -> None:
     with pytest.raises(FlowFailed, match="0 of 2 agents answered") as caught:
         handle.result(timeout=60)
 
-    assert list(caught.value.failed) == ["ada", "bob", "verdict"]
+    assert list(caught.value.failed) == ["verdict", "ada", "bob"]  # the cause comes first
     assert ".. " not in caught.value.message
     assert handle.get().step("verdict").attempt == 1
     assert run(client, loose)["verdict"]["silent"] == ["ada"]
