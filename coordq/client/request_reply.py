@@ -10,7 +10,6 @@ from coordq.bus.channel import check_channel, mailbox
 from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.bus.reply import Reply
 from coordq.client.operations.operation import Operation
-from coordq.client.operations.publish import PublishResult
 from coordq.clock import monotonic
 from coordq.content_hash import digest
 from coordq.errors import (
@@ -59,9 +58,9 @@ def envelope(reply_to: str, limit_s: float, options: dict[str, Any]) -> dict[str
     return {**usual, **options, "reply_to": reply_to}
 
 
-def check_received(to: str, published: PublishResult) -> None:
+def check_received(to: str, receivers: int) -> None:
     """Raises GroupNotFound when nobody received the question."""
-    if published.receivers == 0:
+    if receivers == 0:
         channel = channel_of(to)
         hint = "" if "." in channel or channel[0] == "@" else f" An agent is '@{channel}'."
         raise GroupNotFound(

@@ -156,9 +156,9 @@ BUGS: Final = {
         frozenset({"descendant"}),
     ),
     "one-answer-for-all-waits": PlantedBug(
-        "coordq/work/handlers/wait_state.py",
-        "self._asked[question] += 1",
-        "self._asked[question] = 1",
+        "coordq/work/handlers/call_counter.py",
+        "self._count += 1",
+        "self._count = 1",
         frozenset({"answer"}),
     ),
     "nonce-without-speaker": PlantedBug(

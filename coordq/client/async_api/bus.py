@@ -283,7 +283,7 @@ class AsyncBusAPI(AsyncAPIBase):
             envelope = request_reply.envelope(replies.address, limit_s, options)
             detector = request_reply.CycleDetector(envelope["kind"])
             published = await self.publish(channel, body, **envelope)
-            request_reply.check_received(to, published)
+            request_reply.check_received(to, published.receivers)
             collector = request_reply.ReplyCollector(published.id, to, limit_s, parts=parts)
             # Of several groups, another one may answer.
             needs = (

@@ -284,7 +284,7 @@ class BusAPI(APIBase):
             envelope = request_reply.envelope(replies.address, limit_s, options)
             detector = request_reply.CycleDetector(envelope["kind"])
             published = self.publish(channel, body, **envelope)
-            request_reply.check_received(to, published)
+            request_reply.check_received(to, published.receivers)
             collector = request_reply.ReplyCollector(published.id, to, limit_s, parts=parts)
             # Of several groups, another one may answer.
             needs = (

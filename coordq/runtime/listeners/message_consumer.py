@@ -138,6 +138,7 @@ class MessageConsumer:
         await self._dispatcher.wait_until_idle()
         for consumer in self._consumers:
             await consumer.held.wait_until_empty()
+        await self._refusals.wait()
 
     def cancel_all(self, reason: str) -> None:
         """Tell all handlers to stop: shutdown or lost."""
@@ -298,18 +299,17 @@ class MessageConsumer:
         """Make a dead letter of a message that no listener gets, and tell a sender who waits."""
         why, group = why[:REASON_MAX], entry.received.group
         _log.error("message %s of %s becomes a dead letter: %s", printable(message.id), group, why)
+        self._end_message(consumer, entry, "d", reason=why)
+        if not message.reply_to:
+            return
+        await consumer.flush()  # so that the sender finds the dead letter when it has the error
+        body = {"code": why.partition(":")[0], "message": why}
         try:
-            if message.reply_to:
-                body = {"code": why.partition(":")[0], "message": why}
-                await self._engine.run(
-                    reply_to(
-                        message, body, group, number=1, kind="error", sender="", nonce=uuid4().hex
-                    )
-                )
+            await self._engine.run(
+                reply_to(message, body, group, number=1, kind="error", sender="", nonce=uuid4().hex)
+            )
         except CoordqError as error:
             _log.warning("message %s could not be answered: %s", message.id, error)
-        finally:
-            self._end_message(consumer, entry, "d", reason=why)
 
     def _handle(self, consumer: ShardConsumer, one: MessageClaim) -> Coroutine[Any, Any, bool]:
         if one.entry.received.suspicion == SUSPECT:

@@ -145,6 +145,8 @@ class RedisGateway:
     async def answer(self, command_id: str, message: Facts) -> None:
         """Answer a command. Not repeated, since nobody may be waiting for it."""
         try:
+            if message.get("say") == "done":  # the status must be new when the command returns
+                await self._engine.run(self._register_call())
             await self._engine.run(reply_to_command(command_id, message))
         except CoordqError as error:
             self._outage.failed(error)
