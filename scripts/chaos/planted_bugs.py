@@ -173,6 +173,12 @@ BUGS: Final = {
         "option(task, 'E') == 's'",
         frozenset({"callback"}),
     ),
+    "no-other-version": PlantedBug(
+        "coordq/runtime/executor/rerouter.py",
+        "if one not in tried]",
+        "if not tried]",
+        frozenset({"failed"}),
+    ),
     "unhandled-is-rejected": PlantedBug(
         "lua/bus/ack_and_receive.lua",
         "  if verdict == 'r' or verdict == 'p' then\n",

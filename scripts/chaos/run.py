@@ -31,6 +31,8 @@ from coordq.errors import CoordqError, InvalidOption
 TICK_S: Final = 0.05
 RETRY_S: Final = 0.2
 PROGRESS_EVERY_S: Final = 2.0
+TIMES_EMPTY: Final = 2
+"""One count is not enough: a task may resume between the calls that it takes."""
 CLOCK_READINGS: Final = 9
 """The clocks are compared so often, because the machine may pause between two readings."""
 
@@ -139,7 +141,7 @@ class _ScheduleRunner:
         self._queue: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
         self._looked_at = 0.0
-        self._progress, self._progress_at, self._left = (-1, -1, -1), 0.0, 1
+        self._progress, self._progress_at, self._times_empty = (-1, -1, -1), 0.0, 0
 
     def run(self) -> None:
         """Injects all faults, then waits until all work has ended, or nothing ends any more."""
@@ -150,7 +152,7 @@ class _ScheduleRunner:
         while self._queue:
             self._tick()
         self._progress_at = clock.monotonic()
-        while not (self._system.all_produced and self._left <= 0) and not self._is_stalled():
+        while self._times_empty < TIMES_EMPTY and not self._is_stalled():
             self._tick()
 
     def _call_at(self, moment: float, function: Callable[[], None]) -> None:
@@ -188,7 +190,7 @@ class _ScheduleRunner:
         try:
             queues = self._system.client.queues.list()
             open_messages, ended_messages = self._system.count_messages()
-            left = self._system.open_flows() + open_messages
+            left = self._system.count_waiting() + open_messages
         except CoordqError:
             return
         ended = sum(one.succeeded + one.failed + one.cancelled for one in queues)
@@ -197,7 +199,8 @@ class _ScheduleRunner:
             self._progress = enqueued, ended, ended_messages
             self._progress_at = clock.monotonic()
         # not `enqueued - ended`: tasks that a flow skips have ended without being enqueued
-        self._left = left + sum(one.ready + one.scheduled + one.running for one in queues)
+        left += sum(one.ready + one.scheduled + one.running for one in queues)
+        self._times_empty = self._times_empty + 1 if left <= 0 and self._system.all_produced else 0
         faults = f"{len(self.injected)} of {len(self._schedule)} faults"
         self._say(f"{ended:>9,} of {enqueued:,} ended, {faults}")
 

@@ -32,8 +32,12 @@ SETTINGS: dict[str, Any] = {
     "messages": 0.5,
     "only": FAULTS,
 }
-SETTINGS_OF: dict[str, dict[str, Any]] = {"early-group-cleanup": {"duration_s": 30}}
-"""More settings for single bugs: the leader cleans up every ten seconds."""
+SETTINGS_OF: dict[str, dict[str, Any]] = {
+    "early-group-cleanup": {"duration_s": 30},
+    "no-other-version": {"duration_s": 12, "tasks": 2000, "faults": 0},
+}
+"""More settings for single bugs: the leader cleans up every ten seconds, and a worker of the other
+version must be alive for some seconds."""
 STALL_S = 15
 """When nothing has ended for so long in a run with a bug, the rest never will."""
 LONG_RUNS = ("early-group-cleanup", "duplicate-turn", "lost-message-ack")

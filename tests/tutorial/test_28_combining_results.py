@@ -116,7 +116,9 @@ def test_synthesize_fails_without_answers(client: Client) -> None:
     """The flow's error says why each agent failed. With `at_least=0` the flow continues instead."""
     flow = Flow("question")
     flow.synthesize("verdict", [flow.task("refuse", QUESTION, key="dora")])
-    with pytest.raises(FlowFailed, match="verdict: TooFewAnswers.*dora: Reject: never heard of it"):
+    with pytest.raises(
+        FlowFailed, match=r"verdict: TooFewAnswers.*dora: Reject: never heard of it"
+    ):
         client.flows.run(flow).result(timeout=60)
 
     loose = Flow("question")

@@ -62,7 +62,8 @@ from dataclasses import dataclass
 from chaos.checks.answers import check_answers
 from chaos.checks.callbacks import check_callbacks
 from chaos.checks.deliveries import check_deliveries
-from chaos.checks.flows import CRASHED_TOO_OFTEN, check_flows, never_started
+from chaos.checks.failures import check_failures
+from chaos.checks.flows import check_flows, never_started
 from chaos.checks.group_counters import check_group_counters
 from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
@@ -72,7 +73,7 @@ from chaos.checks.spawned_tasks import check_spawned_tasks
 from chaos.checks.task_timeline import TaskTimeline, check_timelines
 from chaos.checks.violation import Violation
 from chaos.history.history import FinalState, History
-from chaos.workload.tasks import MADE_BY_HANDLERS, MUST_NOT_FAIL
+from chaos.workload.tasks import MADE_BY_HANDLERS
 
 SLACK_MS = 250
 """For differences between the clocks of one machine, and because Redis rounds a script's time."""
@@ -217,13 +218,6 @@ def _reason(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Vi
             yield Violation("reason", task_id, "its record gives no reason")
 
 
-def _failed(_: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
-    for task_id, timeline in timelines.items():
-        failed = timeline.ended == "failed" and timeline.detail != CRASHED_TOO_OFTEN
-        if failed and timeline.name in MUST_NOT_FAIL:
-            yield Violation("failed", task_id, f"{timeline.name} failed: {timeline.detail}")
-
-
 def _unknown_tasks(history: History, timelines: dict[str, TaskTimeline]) -> Iterator[Violation]:
     for task_id, timeline in timelines.items():
         if task_id not in history.attempted and timeline.name not in MADE_BY_HANDLERS:
@@ -295,7 +289,7 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     _repaired,
     _tracebacks,
     _exits,
-    _failed,
+    check_failures,
     check_flows,
     check_callbacks,
     check_spawned_tasks,

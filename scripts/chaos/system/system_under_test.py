@@ -306,11 +306,12 @@ class SystemUnderTest:
             return self.processes.get((text or b"").decode().split(".")[0])
         return None
 
-    def open_flows(self) -> int:
-        """The number of flows that have not ended. Raises RedisUnreachable."""
+    def count_waiting(self) -> int:
+        """Counts unfinished flows, and other tasks that wait. Raises RedisUnreachable."""
         engine = self.client.engine
         return sum(
-            int(engine.execute(shard, "ZCARD", keys.flows_open(keys.root(NAMESPACE, shard))))
+            int(engine.execute(shard, "ZCARD", key(keys.root(NAMESPACE, shard))))
+            for key in (keys.flows_open, keys.waiting)
             for shard in range(engine.shards)
         )
 
