@@ -73,9 +73,14 @@ def renew_listeners(shard: int, worker: str, versions: Sequence[GroupVersion]) -
     return Call("bus/renew_listeners", shard, args, lambda reply: {one.decode() for one in reply})
 
 
-def get_listeners(shard: int, group: str) -> Call[list[list[RegisteredListener]]]:
-    """The listeners of each version of a group that has a live member."""
-    return Call("bus/get_listeners", shard, (group,), _read_versions)
+def get_listeners(
+    shard: int, group: str, *, restarting: bool = False
+) -> Call[list[list[RegisteredListener]]]:
+    """The listeners of each version of a group that has a live member.
+
+    restarting: also of those whose last member has left within 30 seconds.
+    """
+    return Call("bus/get_listeners", shard, (group, int(restarting)), _read_versions)
 
 
 def _read_versions(reply: Any) -> list[list[RegisteredListener]]:

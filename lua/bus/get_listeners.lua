@@ -4,6 +4,7 @@ bus/get_listeners: lists the versions of a consumer group that live workers run.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  group     its name
+ARGV[2]  left      1: also versions whose last worker has just left, and may be restarting
 
 Returns  {text, ...}: settings and listeners of each version, see lib/group_versions
 
@@ -11,8 +12,11 @@ If no lease is left, not even that of the worker that asks, Redis was away: all 
 ]]
 --- @include lib/clock
 --- @include lib/group_versions
-local live, silent = {}, {}
+local live, silent, restarting = {}, {}, {}
 for _, version in ipairs(read_versions(ARGV[1])) do
-  if has_listeners(version.text) and not version.left then table.insert(version.live and live or silent, version.text) end
+  local list = version.live and live or ARGV[2] == '1' and version.kept and restarting or not version.left and silent
+  if list and has_listeners(version.text) then table.insert(list, version.text) end
 end
-return #live > 0 and live or silent
+local found = #live > 0 and live or silent
+for _, text in ipairs(restarting) do table.insert(found, text) end
+return found

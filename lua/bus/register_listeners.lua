@@ -15,9 +15,8 @@ Returns  the max_deliveries that was named for the group itself (see lib/save_gr
 The group gets the patterns of all versions, and the largest of their settings; but their defaults replace no setting
 that was named for the group.
 
-A version is removed 30 s after its last
-renewal, or 5 s after its last worker has left: by a worker that has renewed in time itself, so that an outage of Redis
-removes nothing. A worker that is late gives the others 15 s to renew, too.
+A version is removed 30 s after its last worker has renewed or left, which is time for a restart. Only a worker that has
+renewed in time itself does that, so that an outage of Redis removes nothing; a late one gives the others 15 s more.
 A worker that joins after all others have left replaces their versions at once.
 
 A subscription is a member without listeners. It adds patterns, changes only the settings that it names, and does not
@@ -29,7 +28,7 @@ redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
 --- @include lib/group
 --- @include lib/group_versions
 --- @include lib/save_group
-local RESTART_MS, KEEP_MS, PAGE, LATE = 5000, 86400000, 100, '+'
+local KEEP_MS, PAGE, LATE = 86400000, 100, '+'
 local action, worker, group = ARGV[1], ARGV[2], ARGV[3]
 local versions_key, members = KEYS[1] .. 'bus:group-versions:' .. group, members_key(group, ARGV[4])
 local is_subscription = not has_listeners(ARGV[5])
@@ -118,7 +117,7 @@ local function lacks_own_patterns()
 end
 
 if action == 'leave' then
-  if redis.call('ZREM', members, worker) == 1 then add_member(LEFT, RESTART_MS) end
+  if redis.call('ZREM', members, worker) == 1 then add_member(LEFT, LEASE_MS) end
   return 0
 end
 if is_subscription and action == 'renew' and not get_group_settings(group) then return 0 end

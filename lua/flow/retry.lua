@@ -12,7 +12,8 @@ Returns  {"more"}    the call should be repeated
          {"state", state}  it has not ended, or has succeeded, or runs again by another retry: nothing was changed
          {"missing"}
 
-lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever its nonce.
+lib/retry_flow does the work. If a retry is interrupted, the next one continues it, whatever its nonce; or the due
+member r<flow> does, CALLER_MS after the last call.
 ]]
 --- @include lib/clock
 --- @include lib/record
@@ -21,6 +22,7 @@ lib/retry_flow does the work. If a retry is interrupted, the next one continues 
 --- @include lib/ready_lists
 --- @include lib/make_ready
 --- @include lib/finalize_task
+local CALLER_MS = 5000
 local flow, nonce, limit = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local key = KEYS[1] .. 'flow:' .. flow
 
@@ -36,5 +38,6 @@ elseif retried ~= nonce then
   redis.call('HSET', key, 'retried', nonce)
 end
 local more = retry.next_page(limit)
+if more then redis.call('ZADD', KEYS[1] .. 'due', now + CALLER_MS, 'r' .. flow) end
 flush_changes()
 return more and { 'more' } or { 'done', tonumber(redis.call('HGET', key, 'left') or 0) }

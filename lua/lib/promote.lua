@@ -12,7 +12,7 @@ Members of ZSET due, scored in milliseconds:
   l<slot>   tasks that wait for a limit may run
   e<id>     the next edges of an ended task are fired, see lib/propagate_completion
   c<id>     tasks that it did not wait for are cancelled, see lib/edge_rules
-  r<flow>   a flow goes on after the requeue of a step, see lib/retry_flow
+  r<flow>   a retry goes on that no client drives, see lib/retry_flow
   f<flow>   the cancel of a flow goes on, see flow/cancel
   s<id>     tasks that it spawned or needed are cancelled or released, or it expires, see lib/retention
 

@@ -30,7 +30,7 @@ local function make_flows()
 --- @include lib/retry_flow
   local EDGES_MAX = 500
   local budget = EDGES_MAX
-  local retry_budget = 200 -- tasks that partial retries may look at in this call
+  local retry_budget = 200 -- tasks that retries without a caller may look at in this call
   local flows, flow_counts, durations, retries_begun = {}, {}, {}, {}
 
   local function count_for_flow(flow, field, by)
@@ -336,9 +336,9 @@ local function make_flows()
     return make_retry(flow, flows)
   end
 
-  -- Goes on with the partial retry of a flow, if there is one, as far as this call may.
+  -- Goes on with the retry of a flow, if there is one, as far as this call may.
   function flows.continue_retry(flow)
-    while redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. flow, 'partial') == 1 do
+    while redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. flow, 'at') == 1 do
       if retry_budget <= 0 then return redis.call('ZADD', KEYS[1] .. 'due', now, 'r' .. flow) end
       local _, looked_at = flows.retry(flow).next_page(retry_budget)
       retry_budget = retry_budget - looked_at - 1

@@ -49,8 +49,8 @@ local function repair_flow(flow)
     local delete_at_ms = now + 1000 * (tonumber(facts[3] or 0) or 0)
     repair_flow_index(flow, about, 'flows:ended', delete_at_ms, 'a finished flow had no expiry')
   end
-  if redis.call('HEXISTS', key, 'partial') == 1 and not zset_has('due', 'r' .. flow) then
-    report_problem(flow, about, 'it would not have gone on after a requeue', 'resumed', function()
+  if redis.call('HEXISTS', key, 'at') == 1 and not zset_has('due', 'r' .. flow) then
+    report_problem(flow, about, 'its retry would not have gone on', 'resumed', function()
       redis.call('ZADD', KEYS[1] .. 'due', now, 'r' .. flow)
     end)
   end

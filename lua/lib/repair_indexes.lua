@@ -29,7 +29,7 @@ local function repair_due(member)
     alive = redis.call('HEXISTS', KEYS[1] .. 'edge-progress', string.sub(member, 2)) == 1
   end
   if string.sub(member, 1, 1) == 'r' then
-    alive = redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. string.sub(member, 2), 'partial') == 1
+    alive = redis.pcall('HEXISTS', KEYS[1] .. 'flow:' .. string.sub(member, 2), 'at') == 1
   end
   if string.sub(member, 1, 1) == 'c' then
     alive = redis.call('HEXISTS', KEYS[1] .. 'pending-parents:' .. string.sub(member, 2), 'rivals') == 1

@@ -20,6 +20,8 @@ from chaos.settings import ChaosSettings
 SHOWN_MAX: Final = 20
 TIMELINES_MAX: Final = 5
 """The timelines of so many subjects of violations are printed."""
+LINES_MAX: Final = 100
+"""Lines of one timeline."""
 WITHIN_MS: Final = 60_000
 
 
@@ -123,7 +125,9 @@ def _timelines(history: History, result: CheckResult) -> dict[str, list[str]]:
         if ack := history.acknowledged.get(subject):
             at = ack.ms + history.offset_ms
             found[subject].append((at, f"{at}: {ack.name} was acknowledged"))
-    return {subject: [line for _, line in sorted(lines)] for subject, lines in found.items()}
+    return {
+        subject: [line for _, line in sorted(lines)[:LINES_MAX]] for subject, lines in found.items()
+    }
 
 
 def _describe_run(run: TaskRun | ListenerRun, offset_ms: int) -> tuple[int, str]:

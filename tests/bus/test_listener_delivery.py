@@ -162,6 +162,22 @@ def test_messages_of_a_version_that_is_gone_become_dead_letters(bus: BusShard) -
     assert not list(bus.keys_of_shard("bus:delivery-notes:*"))
 
 
+def test_a_version_has_time_to_restart(bus: BusShard) -> None:
+    """Its only worker shuts down: its topics stay, and its messages wait, but not for ever."""
+    register(bus, "old", "join", "a")
+    register(bus, "new", "join", "a", "b")
+    register(bus, "new", "leave", "a", "b")
+
+    seen = []
+    for _ in range(8):
+        bus.pass_time(5000)
+        register(bus, "old", "renew", "a")
+        seen.append((topics(bus), len(bus.run(get_listeners(0, "g", restarting=True)))))
+
+    assert seen[3] == ({"a", "b"}, 2)
+    assert seen[7] == ({"a"}, 1)
+
+
 def test_versions_still_count_after_an_outage(bus: BusShard) -> None:
     """The worker that is back first must not give up what only the other one knows."""
     register(bus, "old", "join", "a")

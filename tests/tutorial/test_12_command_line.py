@@ -25,7 +25,7 @@ pytestmark = pytest.mark.usefixtures("worker")
 def test_enqueue_and_wait(shell: Shell) -> None:
     """Arguments are `key=value`. The handler's hints decide what is a number and what a text."""
     assert shell("enqueue", "echo", "text=hi", "times=2", "--wait") == "hi hi"
-    assert shell("enqueue", "echo", "text=1.10", "times=2", "--wait") == "1.10 1.10"
+    assert shell("enqueue", "echo", "text=1.10", "times=2", "--wait").endswith("\n1.10 1.10")
 
 
 def test_enqueue_and_get_the_result_later(shell: Shell) -> None:

@@ -52,7 +52,7 @@ class ListenerGroups:
         """By group: what was set for it when this child joined; 0: those of its listeners count."""
         self.own_listener = lru_cache(maxsize=4096)(self._own_listener)
         self._locks: dict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._live: dict[tuple[int, str], tuple[float, list[list[RegisteredListener]]]] = {}
+        self._live: dict[tuple[int, str, bool], tuple[float, list[list[RegisteredListener]]]] = {}
         """By shard and group: when its versions were requested, and their listeners."""
 
     def _version(self, group: ConsumerGroup) -> GroupVersion:
@@ -79,19 +79,20 @@ class ListenerGroups:
     ) -> str:
         """The route of a live listener that takes a message and was not tried; "" without one.
 
-        Calls at the same time share one request. Raises CoordqError.
+        A message also waits for a version that may be restarting; a question does not, since its
+        sender can be told. Calls at the same time share one request. Raises CoordqError.
         """
-        asked = clock.monotonic()
+        asked, can_wait = clock.monotonic(), not message.reply_to
+        key = shard, group, can_wait
         async with self._locks[shard]:
-            if (shard, group) not in self._live or self._live[shard, group][0] <= asked:
+            if key not in self._live or self._live[key][0] <= asked:
                 began = clock.monotonic()
-                self._live[shard, group] = (
+                self._live[key] = (
                     began,
-                    await self._engine.run(get_listeners(shard, group)),
+                    await self._engine.run(get_listeners(shard, group, restarting=can_wait)),
                 )
         found = (
-            _listener_for(one, group, message.channel, message.kind)
-            for one in self._live[shard, group][1]
+            _listener_for(one, group, message.channel, message.kind) for one in self._live[key][1]
         )
         return next((one.route for one in found if one and one.route not in tried), "")
 

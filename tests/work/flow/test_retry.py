@@ -13,6 +13,7 @@ from coordq.work.flow import store
 from coordq.work.flow.plan import Edge, FlowPlan, PlannedStep
 from tests.work.flow_client import FlowClient, after, step
 from tests.work.shard_client import ShardClient, task_request
+from tests.work.spawn_helpers import run_due
 
 
 @pytest.fixture
@@ -133,6 +134,20 @@ def test_the_next_retry_completes_an_interrupted_one(flows: FlowClient) -> None:
     assert flows.outcome(submitted) == "succeeded"
     with pytest.raises(Conflict):
         continue_retry(flows, submitted, nonce="late")
+
+
+@pytest.mark.parametrize("pages", range(1, 6))
+def test_a_retry_goes_on_without_its_caller(flows: FlowClient, pages: int) -> None:
+    """The caller dies between any two pages; the flow must not stay half retried."""
+    submitted, _ = failed_join(flows)
+    assert continue_retry(flows, submitted, pages)
+
+    flows.shard.execute("ZADD", flows.shard.key("due"), "XX", 1, f"r{submitted.id}")
+    run_due(flows.shard)
+
+    flows.end("requeued")
+    flows.end("join")
+    assert flows.outcome(submitted) == "succeeded"
 
 
 def test_tasks_outside_the_flow_count_a_parent_once(flows: FlowClient) -> None:
