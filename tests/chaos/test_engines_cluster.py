@@ -107,7 +107,7 @@ def test_blocked_clients_follow_a_slot_that_moves(
         target=lambda: seen.extend(e.kind for e in _until(client, "succeeded")), daemon=True
     )
     with ExecutionLog(tmp_path).fleet(url, namespace) as fleet, ThreadPoolExecutor(3) as pool:
-        client.queues.set("narrow", max_backlog=2)  # one a shard
+        client.queues.set("narrow", max_backlog=1)
         blocker = client.tasks.enqueue("elsewhere", queue="narrow", id=new_id(MOVED))
         gated = client.tasks.enqueue("gated", {"path": str(tmp_path / "gate")}, id=new_id(MOVED))
         wait_until(lambda: started(tmp_path / "gate"), what="the start")
