@@ -22,7 +22,7 @@ from coordq.bus.session import SYSTEM, reply_to
 from coordq.client.prefetch_buffer import UNREADABLE, read_messages
 from coordq.client.request_reply import PROPAGATED_ERRORS
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError
+from coordq.errors import CoordqError, ReadOnly, RedisFull, RedisUnreachable
 from coordq.json_fields import read_json
 from coordq.runtime.executor.task_runner import KILL_GRACE_S
 from coordq.runtime.listeners.dispatcher import MessageDispatcher
@@ -351,8 +351,9 @@ class MessageConsumer:
                 outcome = await self._run_with_deadline(one)
             else:
                 outcome = await self._executor.run(one)
-            if outcome is not None and one.needs_reply:
-                await self._answer(one, outcome)
+            if outcome and one.needs_reply and (why := await self._answer(one, outcome)):
+                self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
+                return False
             if outcome is not None and outcome.kind in {"succeeded", "failed", "cancelled"}:
                 self._nonces.add(one)
             return self._settle(consumer, one.entry, outcome)
@@ -368,8 +369,11 @@ class MessageConsumer:
             self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
             return False
 
-    async def _answer(self, one: MessageClaim, outcome: TaskOutcome) -> None:
-        """Reply with the handler's result, or with the error if it failed for good."""
+    async def _answer(self, one: MessageClaim, outcome: TaskOutcome) -> str:
+        """Reply with the handler's result, or with the error if it failed for good.
+
+        Returns why the question must be delivered again, if Redis cannot store the result now.
+        """
         try:
             if outcome.kind == "succeeded":
                 await self._engine.run(one.reply(read_json(outcome.body), "last"))
@@ -381,6 +385,10 @@ class MessageConsumer:
                 await self._engine.run(one.reply(error, "error"))
         except CoordqError as error:
             _log.warning("message %s (%s) could not be answered: %s", one.id, one.name, error)
+            is_temporary = isinstance(error, RedisFull | RedisUnreachable | ReadOnly)
+            if is_temporary and outcome.kind == "succeeded":
+                return f"{error.code}: its answer could not be stored"
+        return ""
 
     def _settle(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, outcome: TaskOutcome | None

@@ -23,6 +23,7 @@ from chaos.checks.violation import Violation
 from chaos.history.bus_history import BusHistory, ListenerRun
 from chaos.history.history import History
 from chaos.workload.listeners import FANOUT, IN_THREADS, ORDERED, groups_for
+from chaos.workload.polls import POLL_MAILBOXES
 from coordq.ids import shard_of
 
 CALLS_TO_REDIS: Final = 3
@@ -72,7 +73,9 @@ def _dead_letters(
     history: History, runs: dict[tuple[str, str], list[ListenerRun]]
 ) -> Iterator[Violation]:
     for (group, message_id), reason in history.final_state.bus.dead_letters.items():
-        if (group, message_id) not in runs and not group.startswith(FANOUT):
+        if group in POLL_MAILBOXES:  # their runs are not recorded, and none of them should fail
+            yield Violation("answer", message_id, f"{group} has given it up: {reason}")
+        elif (group, message_id) not in runs and not group.startswith(FANOUT):
             evidence = f"no handler of {group} has seen it, and it is a dead letter: {reason}"
             yield Violation("unread", message_id, evidence)
         if not reason:

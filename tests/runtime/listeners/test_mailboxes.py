@@ -129,3 +129,20 @@ def test_worker_starts_while_redis_is_out_of_memory(
     new_listening_worker(url=server.url)
 
     assert wait_until(lambda: notes("reads"), what="the message") == [["hello", "bob"]]
+
+
+def test_question_comes_again_if_its_answer_could_not_be_stored(
+    new_server: Callable[..., Server], new_listening_worker: NewListeningWorker, namespace: str
+) -> None:
+    """An acknowledged question without an answer would leave its sender waiting."""
+    server = new_server(maxmemory_policy="noeviction")
+    with connect(server.url, namespace=namespace) as client:
+        client.bus.add_group(ConsumerGroup("@ada", max_deliveries=100))
+        send(client, "@ada", "hello", kind="ask", reply_to=reply_address(0, "me"), sender="bob")
+        server.config(maxmemory="1")
+        worker = new_listening_worker(url=server.url)
+        wait_until(lambda: "could not be answered" in worker.log(), what="the refusal")
+
+        server.config(maxmemory="0")
+
+        assert wait_until(lambda: replies(client, "me"), what="the reply") == [("last", "HELLO")]
