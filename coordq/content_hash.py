@@ -27,7 +27,7 @@ def digest(*values: object) -> str:
     return blake2b(text.encode(), digest_size=12).hexdigest()
 
 
-class OnceFor(NamedTuple):
+class NonceOwner(NamedTuple):
     """A value for `once=` by which a message is remembered while a handler can run again."""
 
     owner: str

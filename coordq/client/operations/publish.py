@@ -25,7 +25,7 @@ from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
 from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
 from coordq.clock import monotonic
-from coordq.content_hash import OnceFor
+from coordq.content_hash import NonceOwner
 from coordq.engine import bus_keys, keys
 from coordq.engine.call import Call, blocking
 from coordq.errors import (
@@ -65,7 +65,7 @@ class OverflowPolicy:
     once: bool = False
     """Publishes nothing if a message with the same id was published in the last minutes."""
     owner: str = ""
-    """With `once`: nor if this owner has published it at any time, see `OnceFor`."""
+    """With `once`: nor if this owner has published it at any time, see `NonceOwner`."""
 
 
 def overflow_policy(on_full: object, timeout: object) -> OverflowPolicy:
@@ -79,7 +79,7 @@ def overflow_policy(on_full: object, timeout: object) -> OverflowPolicy:
 
 def publish_once(policy: OverflowPolicy, once: object, message_id: object) -> OverflowPolicy:
     """Checks `once`, which needs an id. Raises InvalidOption."""
-    if isinstance(once, OnceFor):
+    if isinstance(once, NonceOwner):
         return replace(policy, once=True, owner=once.owner)
     if once is not True or message_id is None:
         raise InvalidOption(

@@ -15,7 +15,7 @@ PAUSE_S: Final = 0.5
 
 
 class NonceExpiry:
-    """Collects them for a few calls a second. Those that a process leaves behind last a week."""
+    """Sets the expiry of nonces in batches. If the process dies first, they last a week."""
 
     def __init__(self, engine: AsyncEngine) -> None:
         self._engine = engine

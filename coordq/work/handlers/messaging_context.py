@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordq.content_hash import OnceFor
+from coordq.content_hash import NonceOwner
 from coordq.errors import CoordqError, InvalidOption
 from coordq.hops import MAX_HOPS, MAX_HOPS_RANGE, next_hop
 from coordq.names import TRACEPARENT, check_key, check_name
@@ -95,7 +95,7 @@ class MessagingContext:
             content = body, options.get("kind"), options.get("schema")
             message_id, claim = self._message_id(topic, key, content), self._claim
             owner = claim.id if self.message is None else claim.note_published(message_id)
-            envelope |= {"id": message_id, "once": OnceFor(owner)}
+            envelope |= {"id": message_id, "once": NonceOwner(owner)}
         return self.client.bus.publish(topic, body, **envelope)
 
     def send(self, agent: str, body: Any, /, *, key: str = "", **options: Any) -> Any:
