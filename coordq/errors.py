@@ -208,6 +208,18 @@ class EmbeddedServerFailed(RedisUnreachable):
     """The embedded Redis did not start. The message has its last output and its log."""
 
 
+class NoMajority(CoordqError, ConnectionError):
+    """No majority of the voters answers. Nothing was changed; see `coordq consensus status`."""
+
+    exit_code = 4
+
+
+class OutcomeUnknown(CoordqError):
+    """A write to the consensus store was not confirmed, and may take effect. Read it back."""
+
+    exit_code = 4
+
+
 class UnsafeServer(CoordqError):
     """The server could lose tasks. The message says how to configure it."""
 

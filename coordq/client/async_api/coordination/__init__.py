@@ -1,0 +1,1 @@
+"""The APIs of the async client for consensus, gossip and verdicts."""

@@ -1,0 +1,1 @@
+"""The APIs of the sync client for consensus, gossip and verdicts."""

@@ -1,0 +1,1 @@
+"""The consensus stores: etcd, and a quorum of Redis servers that only vote."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the coordination strategies: consensus stores, gossip and verdicts."""
