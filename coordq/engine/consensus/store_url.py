@@ -1,0 +1,171 @@
+"""Parses the address of a consensus store.
+
+    etcd://[user:password@]host[:2379],host,host
+    quorum://[[user]:password@]host[:7379],host,host
+
+`etcd+tls://` and `quorum+tls://` use TLS, and take the paths of PEM files under the names that a
+`rediss://` URL has for them: `?ssl_ca_certs=...&ssl_certfile=...&ssl_keyfile=...`.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import ssl
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Final, Literal
+from urllib.parse import parse_qsl, quote, unquote, urlencode
+
+from coordq.errors import InvalidURL
+
+StoreKind = Literal["etcd", "quorum"]
+DEFAULT_PORTS: Final = {"etcd": 2379, "quorum": 7379}
+_TLS_FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+_PORT_MAX: Final = 65535
+_SCHEME: Final = re.compile(r"(etcd|quorum)(\+tls)?://")
+_ADDRESS: Final = re.compile(
+    r"(\[[0-9a-f:.]+\]|[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*\.?)(?::([0-9]{1,5}))?"
+)
+_ADDRESS_FORM: Final = "HOST, HOST:PORT or [IPV6]:PORT, with a port from 1 to 65535"
+
+
+@dataclass(frozen=True, slots=True)
+class StoreURL:
+    """A parsed address of a store."""
+
+    kind: StoreKind
+    addresses: tuple[str, ...]
+    """HOST:PORT of each voter; an IPv6 host is in brackets."""
+    username: str = ""
+    password: str = field(default="", repr=False)
+    tls: bool = False
+    tls_files: dict[str, str] = field(default_factory=dict, hash=False)
+
+    @property
+    def text(self) -> str:
+        """The URL with its password, for another process."""
+        return self._format(quote(self.password, safe=""))
+
+    @property
+    def shown(self) -> str:
+        """The URL with its password hidden."""
+        return self._format("***")
+
+    def __str__(self) -> str:
+        return self.shown
+
+    def _format(self, password: str) -> str:
+        login = f"{quote(self.username, safe='')}:{password}@" if self.password else ""
+        query = f"?{urlencode(self.tls_files, safe='/')}" if self.tls_files else ""
+        return f"{self.kind}{'+tls' if self.tls else ''}://{login}{','.join(self.addresses)}{query}"
+
+    def with_addresses(self, addresses: Iterable[str]) -> StoreURL:
+        """Returns the same URL with other voters."""
+        return replace(self, addresses=tuple(addresses))
+
+    def ssl_context(self) -> ssl.SSLContext:
+        """Loads the TLS files into a context that verifies servers. Raises InvalidURL."""
+        authority, certificate, key = map(self.tls_files.get, _TLS_FILES)
+        what = "ssl_ca_certs"
+        try:
+            context = ssl.create_default_context(cafile=authority)
+            if certificate or key:
+                what = "ssl_certfile and ssl_keyfile"
+                # without a password, OpenSSL would ask for one on the terminal
+                context.load_cert_chain(certificate or "", key, password="")
+        except (OSError, ValueError) as error:
+            raise _invalid(f"{what} cannot be used: {error}") from None
+        return context
+
+
+def parse_store_url(text: object) -> StoreURL:
+    """Parses the URL of a store. Raises InvalidURL, which never quotes a possible password."""
+    if not isinstance(text, str):
+        raise _invalid(f"give text, not {type(text).__name__}")
+    scheme = _SCHEME.match(text)
+    if scheme is None:
+        raise _invalid("start it with etcd://, quorum://, etcd+tls:// or quorum+tls://")
+    kind: StoreKind = "etcd" if scheme[1] == "etcd" else "quorum"
+    login, _, rest = text[scheme.end() :].rpartition("@")
+    hosts, _, query = rest.partition("?")
+    username, password = _parse_login(login, kind)
+    tls = bool(scheme[2])
+    url = StoreURL(
+        kind, _parse_hosts(hosts, kind), username, password, tls, _parse_query(query, tls=tls)
+    )
+    if url.tls_files:
+        url.ssl_context()  # when connecting, a missing file would look like an outage
+    return url
+
+
+def parse_address(text: str, kind: str) -> str:
+    """Returns HOST:PORT of one voter, with the default port of its kind. Raises InvalidURL."""
+    address = _normalize(text, kind)
+    if address is None:
+        shown = text.rpartition("@")[2]
+        raise InvalidURL(f"{shown!r} is not the address of a voter: write only {_ADDRESS_FORM}.")
+    return address
+
+
+def split_address(address: str) -> tuple[str, int]:
+    """Returns the host, without brackets, and the port of a parsed address."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
+def _normalize(text: str, kind: str) -> str | None:
+    match = _ADDRESS.fullmatch(text.strip().lower())
+    if match is None:
+        return None
+    host, port = match[1], int(match[2] or DEFAULT_PORTS[kind])
+    try:
+        if host.startswith("["):
+            host = f"[{ipaddress.IPv6Address(host[1:-1])}]"
+        elif host.replace(".", "").isdigit():
+            ipaddress.IPv4Address(host)
+    except ValueError:
+        return None
+    return f"{host}:{port}" if 0 < port <= _PORT_MAX else None
+
+
+def _parse_login(login: str, kind: str) -> tuple[str, str]:
+    if re.search(r"[/?#]", login):
+        raise _invalid("in a password or a path, write / ? # @ as %2F %3F %23 %40")
+    username, _, password = login.partition(":")
+    if login and not (password and (username or kind == "quorum")):
+        raise _invalid("write its login as USER:PASSWORD@")
+    return unquote(username), unquote(password)
+
+
+def _parse_hosts(hosts: str, kind: str) -> tuple[str, ...]:
+    hosts = hosts.removesuffix("/")
+    if not hosts:
+        raise _invalid(f"it names no host; write {kind}://a,b,c")
+    if "/" in hosts:
+        raise _invalid(f"it takes no path, and its scheme only once; write {kind}://a,b,c")
+    addresses: list[str] = []
+    for position, host in enumerate(hosts.split(","), 1):
+        address = _normalize(host, kind)
+        if address is None:
+            raise _invalid(f"write host number {position} as {_ADDRESS_FORM}")
+        if address in addresses:
+            raise _invalid(f"it names {address} twice")
+        addresses.append(address)
+    return tuple(addresses)
+
+
+def _parse_query(query: str, *, tls: bool) -> dict[str, str]:
+    files = dict(parse_qsl(query, keep_blank_values=True))
+    for name, path in files.items():
+        if name not in _TLS_FILES:
+            raise _invalid(f"its only parameters are {', '.join(_TLS_FILES)}")
+        if not tls:
+            raise _invalid(f"{name} needs the scheme etcd+tls:// or quorum+tls://")
+        if not path:
+            raise _invalid(f"{name} is empty")
+    return files
+
+
+def _invalid(why: str) -> InvalidURL:
+    return InvalidURL(f"The address of the consensus store is invalid: {why}.")
