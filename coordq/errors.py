@@ -208,6 +208,10 @@ class EmbeddedServerFailed(RedisUnreachable):
     """The embedded Redis did not start. The message has its last output and its log."""
 
 
+class VoterFailed(CoordqError):
+    """The server of a voter did not start, or has ended. The message says why. Facts: path."""
+
+
 class NoMajority(CoordqError, ConnectionError):
     """No majority of the voters answers. Nothing was changed; see `coordq consensus status`."""
 

@@ -35,6 +35,8 @@ class GlobalOptions:
     namespace: str | None = None
     json: bool = False
     redis_timeout: float = REDIS_TIMEOUT_S
+    consensus: str | None = None
+    """Only commands with `consensus_option` set it."""
     _client: Client | None = None
 
     def connect(self) -> Client:
@@ -43,7 +45,8 @@ class GlobalOptions:
         from coordq.runtime.logs import set_last_resort
 
         set_last_resort()
-        return connect(self.url, namespace=self.namespace, redis_timeout=self.redis_timeout)
+        more: dict[str, Any] = {} if self.consensus is None else {"consensus": self.consensus}
+        return connect(self.url, namespace=self.namespace, redis_timeout=self.redis_timeout, **more)
 
     @property
     def client(self) -> Client:

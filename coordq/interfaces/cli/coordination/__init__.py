@@ -1,0 +1,1 @@
+"""Commands for coordination between agents: consensus, gossip and verdicts."""
