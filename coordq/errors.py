@@ -317,7 +317,7 @@ class StaleClaim(Refused):
 
 
 class StaleEpoch(Refused):
-    """There is a newer leader. Stop leading. Facts: epoch, that of the newer one."""
+    """There is a newer leader, or Redis has failed over. Stop leading. Facts: epoch, the newer."""
 
 
 class NotReplicated(CoordqError):

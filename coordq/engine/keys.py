@@ -228,6 +228,11 @@ def epoch(root: str) -> str:
     return f"{root}epoch"
 
 
+def epoch_server(root: str) -> str:
+    """The server that stored the epoch, by its run id and its last promotion: STRING."""
+    return f"{root}epoch-server"
+
+
 def leader(root: str) -> str:
     """The leader of the supervisors: STRING, expires; shard 0 only."""
     return f"{root}leader"

@@ -9,6 +9,7 @@ from redis import exceptions
 
 from coordq.errors import (
     CoordqError,
+    InvalidOption,
     ReadOnly,
     RedisAccessDenied,
     RedisFull,
@@ -129,8 +130,13 @@ def _call_error(text: str, script: str) -> Exception:
     """The error for a call that would fail again."""
     if text.startswith("DEPOSED"):
         return StaleEpoch(
-            f"{script} was refused: there is a newer leader, with epoch {text[8:]}.",
+            f"{script} was refused: Redis takes no epoch below {text[8:]}. "
+            "There is a newer leader, or Redis has failed over or restarted since the election.",
             epoch=int(text[8:]),
+        )
+    if text.startswith("BADEPOCH"):
+        return InvalidOption(
+            f"{script} was refused: {text[9:]} is no epoch. Pass the one that the election gave."
         )
     if "WRONGTYPE" in text:
         return UnrecognizedData(

@@ -16,9 +16,10 @@ Returns  {leads, name, epoch, left_ms, since_ms, settings}
          since_ms  when it was elected, in milliseconds since 1970
 
 An epoch is max(last + 1, floor + 1, now in microseconds): it grows even when a failover lost the last one. A call
-that is repeated after a lost reply returns its own election.
+that is repeated after a lost reply returns its own election. After a failover a renewal gives a new epoch (lib/epoch).
 ]]
 --- @include lib/clock
+--- @include lib/epoch
 --- @include lib/event
 --- @include lib/leader_event
 --- @include lib/leader
@@ -32,8 +33,7 @@ local function write_leader(epoch, since, settings)
   return { 1, name, tonumber(epoch), lease_ms, tonumber(since), settings }
 end
 
-local function next_epoch()
-  local last = tonumber(redis.call('GET', KEYS[1] .. 'epoch') or '0') or 0
+local function next_epoch(last)
   local epoch = string.format('%.0f', math.max(last + 1, floor + 1, now_us))
   redis.call('SET', KEYS[1] .. 'epoch', epoch)
   return epoch
@@ -47,6 +47,8 @@ local function describe_predecessor()
   return ' after ' .. predecessor .. (resigned ~= '' and ' resigned' or ' went silent')
 end
 
+local invalid = invalid_epoch_error(ARGV[3])
+if invalid then return invalid end
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 redis.call('ZADD', KEYS[1] .. 'supervisors', now, name)
@@ -57,8 +59,11 @@ if leader and leader.name ~= name then
   return { 0, leader.name, tonumber(leader.epoch), redis.call('PTTL', KEYS[1] .. 'leader'),
     tonumber(leader.since), leader.settings }
 end
-if leader and tonumber(leader.epoch) > floor then return write_leader(leader.epoch, leader.since, ARGV[4]) end
-local epoch = next_epoch()
+local last = current_epoch()
+if leader and tonumber(leader.epoch) > floor and tonumber(leader.epoch) >= last then
+  return write_leader(leader.epoch, leader.since, ARGV[4])
+end
+local epoch = next_epoch(last)
 add_leader_event(epoch, 'leader-elected', name, 'leads with epoch ' .. epoch .. describe_predecessor())
 redis.call('SET', KEYS[1] .. 'last-leader', name)
 return write_leader(epoch, string.format('%.0f', now), ARGV[4])

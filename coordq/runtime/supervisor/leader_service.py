@@ -76,7 +76,7 @@ class LeaderService:
                 pause_s = await work()
                 failures = 0
             except StaleEpoch as error:
-                term.end(f"another supervisor leads: {error}")
+                term.end(str(error))
                 return
             except Exception as error:  # noqa: BLE001 - a service fails alone
                 failures += 1
