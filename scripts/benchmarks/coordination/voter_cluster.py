@@ -1,0 +1,88 @@
+"""A group of voters on loopback, for tests and benchmarks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Self
+
+from benchmarks.coordination.ports import HOST, reserve_ports
+from coordq.engine.consensus.store_url import StoreURL
+from coordq.engine.consensus.voter_process import VoterProcess
+
+
+class VoterCluster:
+    """Voters that run inside a `with` block. formed: whether they are made a group."""
+
+    def __init__(self, size: int = 3, *, password: str = "", formed: bool = True) -> None:
+        self.size = size
+        self.voters: list[VoterProcess] = []
+        self.addresses: list[str] = []
+        """As clients reach the voters; spares follow the first `size`."""
+        self._password, self._formed = password, formed
+        self._stack = ExitStack()
+
+    @property
+    def url(self) -> str:
+        """The address of the store, with its first voters."""
+        return self._store_url().text
+
+    def _store_url(self) -> StoreURL:
+        return StoreURL("quorum", tuple(self.addresses[: self.size]), password=self._password)
+
+    def start_spare(self) -> str:
+        """Starts an empty voter that is in no group; returns its address."""
+        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="coordq-voter-"))
+        (port,) = reserve_ports(1, self._stack)
+        voter = VoterProcess(Path(folder), port=port, password=self._password)
+        voter.start()
+        self._stack.callback(voter.kill)
+        self.voters.append(voter)
+        self.addresses.append(f"{HOST}:{port}")
+        return self.addresses[-1]
+
+    def kill(self, index: int) -> None:
+        """Ends a voter with SIGKILL."""
+        self.voters[index].kill()
+
+    def restart(self, index: int, *, wipe: bool = False) -> None:
+        """Starts a voter again, after a kill if it runs. wipe: it has lost its disk."""
+        self.kill(index)
+        if wipe:
+            shutil.rmtree(self.voters[index].directory)
+        self.voters[index].start()
+
+    def pause(self, index: int) -> None:
+        """Freezes a voter with SIGSTOP."""
+        self._signal(index, signal.SIGSTOP)
+
+    def resume(self, index: int) -> None:
+        """Lets a frozen voter continue."""
+        self._signal(index, signal.SIGCONT)
+
+    def _signal(self, index: int, number: int) -> None:
+        if self.voters[index].is_running:
+            os.kill(self.voters[index].pid, number)
+
+    def __enter__(self) -> Self:
+        try:
+            for _ in range(self.size):
+                self.start_spare()
+            if self._formed:
+                from coordq.engine.consensus.voter_group import form_group
+
+                with ThreadPoolExecutor(1) as thread:  # the caller may be in an event loop
+                    thread.submit(asyncio.run, form_group(self._store_url(), timeout_s=60)).result()
+        except BaseException:
+            self._stack.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
