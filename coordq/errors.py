@@ -252,6 +252,10 @@ class RedisFull(Refused):
     """Redis has reached maxmemory and takes no new work. Raise it, or let workers drain."""
 
 
+class StoreFull(Refused):
+    """The consensus store has reached its quota. Compact it, and read back the last write."""
+
+
 class ReadOnly(Refused):
     """The fleet or the server is read-only. Try again later, or enqueue with `force=True`."""
 
@@ -398,5 +402,11 @@ class InvalidEmbedding(CoordqError):
 
 class RedisAccessDenied(CoordqError):
     """Redis refuses the login or a command. Check user, password and permissions."""
+
+    exit_code = 4
+
+
+class StoreAccessDenied(CoordqError):
+    """The consensus store refuses the login, a certificate or a key. Check its URL and roles."""
 
     exit_code = 4

@@ -1,0 +1,199 @@
+"""Finds a member of etcd that answers: failover, timeouts, login, and the identity of members."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from coordq import clock
+from coordq.consensus.etcd_version import judge_etcd_version
+from coordq.engine.consensus.etcd_http import EtcdHTTP, EtcdJSON, EtcdRequestFailed
+from coordq.engine.consensus.store_url import StoreURL, parse_address
+from coordq.errors import InvalidURL, NoMajority, StoreAccessDenied, UnsafeServer
+
+T = TypeVar("T")
+REQUEST_TIMEOUT_MIN_S: Final = 0.2
+REQUEST_TIMEOUT_MAX_S: Final = 5.0
+LOGIN_TIMEOUT_S: Final = 2.0
+"""Added for a login, for which etcd computes a slow hash."""
+RETRY_PAUSE_S: Final = 0.1
+REFRESH_S: Final = 30.0
+NO_ANSWER: Final = "no answer in time"
+OTHER_CLUSTER: Final = "it belongs to another etcd cluster"
+
+
+class EtcdEndpoints:
+    """Stays with one member until it fails, and then takes the next.
+
+    The addresses of the URL come first, then those that other members advertise.
+    """
+
+    def __init__(self, url: StoreURL) -> None:
+        self.url = url
+        self.http = EtcdHTTP(url)
+        self.addresses = url.addresses
+        self.current = url.addresses[0]
+        self.member_ids: dict[str, str] = {}
+        """Who answered last at each address of the URL."""
+        self.cluster_id = ""
+        self.request_timeout_s = REQUEST_TIMEOUT_MIN_S
+        """Follows four times the measured round trip, and grows while requests time out."""
+        self._url_checked = False
+        self._refresh_at = 0.0
+        self._login_lock = asyncio.Lock()
+
+    async def run(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
+        """Calls `attempt(address)` until it succeeds. Raises NoMajority after `timeout_s`."""
+        failures: dict[str, EtcdRequestFailed] = {}
+        deadline, attempts = clock.monotonic() + timeout_s, 0
+        while (left_s := deadline - clock.monotonic()) > 0:
+            address = self.current
+            try:
+                async with asyncio.timeout(left_s):
+                    await self._check_url(left_s / 2)
+                    address = self.current
+                    await self._refresh(address)
+                    return await attempt(address)
+            except EtcdRequestFailed as failure:
+                failures[address] = failure
+            except TimeoutError:
+                failures.setdefault(address, EtcdRequestFailed(NO_ANSWER))
+            self.fail_over(address)
+            self._raise_tls_error(failures)
+            attempts += 1
+            if attempts % len(self.addresses) == 0:
+                pause_s = RETRY_PAUSE_S * random.uniform(0.5, 1)
+                await asyncio.sleep(min(pause_s, deadline - clock.monotonic()))
+        reasons = "; ".join(f"{address}: {failure}" for address, failure in failures.items())
+        raise NoMajority(
+            f"No majority of {self.url} answered within {timeout_s:.3g} s ({reasons}). "
+            "See `coordq consensus status`.",
+            url=self.url.shown,
+        )
+
+    def fail_over(self, failed: str) -> None:
+        """Takes the next member, unless a concurrent call has done so."""
+        if self.current == failed:
+            position = self.addresses.index(failed) + 1 if failed in self.addresses else 0
+            self.current = self.addresses[position % len(self.addresses)]
+            self._refresh_at = 0.0
+
+    def _raise_tls_error(self, failures: dict[str, EtcdRequestFailed]) -> None:
+        """One bad certificate is the outage of one member; if all are bad, waiting is useless."""
+        if all(one in failures and failures[one].is_tls_error for one in self.addresses):
+            raise StoreAccessDenied(
+                f"TLS with {self.url} failed: {failures[self.addresses[0]]}. Check the scheme, "
+                "ssl_ca_certs, ssl_certfile and ssl_keyfile in the URL."
+            )
+
+    async def call(
+        self, address: str, path: str, body: EtcdJSON, *, needs_leader: bool = False
+    ) -> EtcdJSON:
+        """Sends a request to one member, and logs in if that is needed."""
+        token = self.http.token
+        try:
+            return await self._send(address, path, body, needs_leader=needs_leader)
+        except EtcdRequestFailed as failure:
+            if not failure.needs_login:
+                raise
+        async with self._login_lock:
+            if self.http.token in {token, ""}:
+                await self._log_in(address)
+        return await self._send(address, path, body, needs_leader=needs_leader)
+
+    async def _log_in(self, address: str) -> None:
+        if not self.url.password:
+            raise StoreAccessDenied(f"{self.url} needs a login. Add USER:PASSWORD@ to the URL.")
+        self.http.token = ""  # etcd refuses a login that comes with an expired token
+        login = {"name": self.url.username, "password": self.url.password}
+        reply = await self._send(
+            address, "/v3/auth/authenticate", login, needs_leader=True, extra_s=LOGIN_TIMEOUT_S
+        )
+        self.http.token = reply.get("token", "")
+
+    async def _send(
+        self,
+        address: str,
+        path: str,
+        body: EtcdJSON | None,
+        *,
+        needs_leader: bool = False,
+        extra_s: float = 0.0,
+    ) -> EtcdJSON:
+        began, timeout_s = clock.monotonic(), self.request_timeout_s
+        try:
+            async with asyncio.timeout(timeout_s + extra_s):
+                reply = await self.http.request(address, path, body, needs_leader=needs_leader)
+        except TimeoutError:
+            self._set_timeout(max(self.request_timeout_s, 1.25 * timeout_s))
+            raise EtcdRequestFailed(NO_ANSWER) from None
+        if path == "/v3/kv/txn":  # the others do not wait for a majority
+            self._set_timeout(0.9 * self.request_timeout_s + 0.1 * 4 * (clock.monotonic() - began))
+        if body is not None:
+            self.check_cluster(reply)
+        return reply
+
+    def _set_timeout(self, seconds: float) -> None:
+        self.request_timeout_s = min(max(seconds, REQUEST_TIMEOUT_MIN_S), REQUEST_TIMEOUT_MAX_S)
+
+    def check_cluster(self, reply: EtcdJSON) -> None:
+        """Rejects a reply that is not from the cluster that answered first."""
+        header = reply.get("header")
+        if not isinstance(header, dict) or "cluster_id" not in header:
+            raise EtcdRequestFailed("it is not etcd")
+        self.cluster_id = self.cluster_id or header["cluster_id"]
+        if header["cluster_id"] != self.cluster_id:
+            raise EtcdRequestFailed(OTHER_CLUSTER)
+
+    async def _check_url(self, timeout_s: float) -> None:
+        """Asks all members once: clients of a URL with two clusters could elect two leaders."""
+        if self._url_checked:
+            return
+        given = self.url.addresses
+        checks = (asyncio.wait_for(self._check_member(one), timeout_s) for one in given)
+        results = await asyncio.gather(*checks, return_exceptions=True)
+        for address, result in zip(given, results, strict=True):
+            if str(result) == OTHER_CLUSTER:
+                raise UnsafeServer(
+                    f"{self.url} names members of different etcd clusters, one of them at "
+                    f"{address}. Name the members of one cluster."
+                )
+            if result and not isinstance(result, EtcdRequestFailed | TimeoutError):
+                raise result
+        if None in results:
+            self._url_checked, self.current = True, given[results.index(None)]
+
+    async def _refresh(self, address: str) -> None:
+        if clock.monotonic() >= self._refresh_at:
+            await self._check_member(address)
+            if address == self.current:
+                self._refresh_at = clock.monotonic() + REFRESH_S
+
+    async def _check_member(self, address: str) -> None:
+        reply = await self._send(address, "/version", None)
+        level, message = judge_etcd_version(str(reply.get("etcdserver")))
+        if level == "refuse":
+            raise UnsafeServer(f"{address}: {message}", address=address)
+        await self.list_members(address)
+
+    async def list_members(self, address: str) -> list[EtcdJSON]:
+        """Returns the members as one of them knows them, and learns their addresses."""
+        reply = await self.call(address, "/v3/cluster/member/list", {})
+        if address in self.url.addresses:
+            self.member_ids[address] = reply["header"].get("member_id", "")
+        members: list[EtcdJSON] = reply.get("members", [])
+        voters = [self.addresses_of(one) for one in members if not one.get("isLearner")]
+        learned = [addresses[0] for addresses in voters if addresses]
+        self.addresses = tuple(dict.fromkeys([*self.url.addresses, *learned]))
+        return members
+
+    def addresses_of(self, member: EtcdJSON) -> list[str]:
+        """Returns the client addresses of a member, the best first; none if it never started."""
+        found = [address for address, known in self.member_ids.items() if known == member["ID"]]
+        for url in member.get("clientURLs", []):
+            with suppress(InvalidURL):  # such as a Unix socket
+                found.append(parse_address(url.partition("://")[2], "etcd"))
+        return sorted(found, key=lambda address: address not in self.url.addresses)
