@@ -109,6 +109,30 @@ class InvalidLimit(InvalidInput):
     """A rate, concurrency, budget or weight is invalid. Correct it."""
 
 
+class InvalidKey(InvalidInput):
+    """A signing key is unreadable, open to other users, or the wrong one. Give the right one."""
+
+
+class InvalidJudgeList(InvalidInput):
+    """A list of judges is damaged, forged, outdated or breaks a rule. The message says which."""
+
+
+class InvalidDecision(InvalidInput):
+    """A request for a verdict does not fit the list of judges. Correct it. Facts: list_version."""
+
+
+class InvalidCertificate(InvalidInput):
+    """A certificate does not prove its verdict. Do not act on the verdict."""
+
+    exit_code = 1
+
+
+class InvalidEvidence(InvalidInput):
+    """Evidence does not prove that a judge equivocated. Do not act on it."""
+
+    exit_code = 1
+
+
 class InvalidRoutes(InvalidInput):
     """Routes or labelled texts have an invalid name, text or threshold. Correct them."""
 
@@ -145,6 +169,10 @@ class WorkerNotFound(NotFound):
 
 class AgentNotFound(NotFound):
     """No agent has this name, or none meets the requirements. `coordq agent list` shows them."""
+
+
+class JudgeNotFound(NotFound):
+    """No such judge, or no list of judges. `coordq judges list` shows the judges."""
 
 
 class ScheduleNotFound(NotFound):
@@ -266,6 +294,10 @@ class QueueFull(Refused):
 
 class ChannelFull(Refused):
     """The channel has too many unacknowledged messages. Try again later. Facts: channel, ids."""
+
+
+class TooFewJudges(Refused):
+    """Fewer than 3f+1 judges are, or would be left, on the list. Admit more judges."""
 
 
 class DuplicateTask(Refused):

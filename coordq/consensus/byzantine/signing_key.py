@@ -1,0 +1,74 @@
+"""Ed25519 signatures (RFC 8032) by libsodium. A public key is 64 hexadecimal digits."""
+
+from __future__ import annotations
+
+import re
+from functools import cache, lru_cache
+from typing import Any, Final
+
+from coordq.errors import InvalidKey, InvalidSetting
+
+SEED_BYTES: Final = 32
+SIGNATURE_BYTES: Final = 64
+
+
+@cache
+def _nacl() -> Any:
+    try:
+        import nacl.bindings
+        import nacl.exceptions
+    except ImportError as error:
+        raise InvalidSetting(
+            "Verdicts need the package PyNaCl: pip install 'coordq[signing]'."
+        ) from error
+    return nacl
+
+
+class SigningKey:
+    """The private key of a judge or an operator, made from 32 secret random bytes."""
+
+    __slots__ = ("_secret", "public_key")
+
+    def __init__(self, seed: bytes) -> None:
+        if not isinstance(seed, bytes) or len(seed) != SEED_BYTES:
+            raise InvalidKey(f"A key needs {SEED_BYTES} bytes. Make one with `coordq judges key`.")
+        public, self._secret = _nacl().bindings.crypto_sign_seed_keypair(seed)
+        self.public_key: str = public.hex()
+
+    def __repr__(self) -> str:
+        return f"SigningKey(public_key={self.public_key!r})"
+
+    def sign(self, data: bytes) -> bytes:
+        """Returns the signature of `data`, which is the same each time."""
+        signed: bytes = _nacl().bindings.crypto_sign(data, self._secret)
+        return signed[:SIGNATURE_BYTES]
+
+
+def is_signed_by(public_key: str, data: bytes, signature: bytes) -> bool:
+    """Whether the holder of a key that passed `check_public_key` signed `data`."""
+    nacl = _nacl()
+    if len(signature) != SIGNATURE_BYTES:
+        return False
+    try:
+        nacl.bindings.crypto_sign_open(signature + data, bytes.fromhex(public_key))
+    except nacl.exceptions.BadSignatureError:
+        return False
+    return True
+
+
+def check_public_key(public_key: object, *, of: str) -> None:
+    """Raises InvalidKey for a malformed or weak key. It is not quoted: it may be a private one."""
+    if not (
+        isinstance(public_key, str)
+        and re.fullmatch(r"[0-9a-f]{64}", public_key)
+        and _is_valid_point(public_key)
+    ):
+        raise InvalidKey(
+            f"The public key of {of} is not an Ed25519 key. "
+            "Give the 64 hexadecimal digits that `coordq judges key` prints."
+        )
+
+
+@lru_cache(maxsize=1024)
+def _is_valid_point(public_key: str) -> bool:
+    return bool(_nacl().bindings.crypto_core_ed25519_is_valid_point(bytes.fromhex(public_key)))
