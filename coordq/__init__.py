@@ -16,6 +16,16 @@ if TYPE_CHECKING:
     from coordq.bus.session import SentTurn as SentTurn
     from coordq.bus.session_view import Turn as Turn
     from coordq.causal_clock import CausalContext as CausalContext
+    from coordq.client.async_api.coordination.consensus import (
+        AsyncConsensusGroup as AsyncConsensusGroup,
+    )
+    from coordq.client.async_api.coordination.consensus import (
+        connect_consensus_async as connect_consensus_async,
+    )
+    from coordq.client.async_api.coordination.consensus_log import (
+        AsyncConsensusLog as AsyncConsensusLog,
+    )
+    from coordq.client.async_api.coordination.leader_term import AsyncLeaderTerm as AsyncLeaderTerm
     from coordq.client.async_api.delivery import AsyncDelivery as AsyncDelivery
     from coordq.client.async_api.flows import AsyncFlowHandle as AsyncFlowHandle
     from coordq.client.async_api.sessions import AsyncSession as AsyncSession
@@ -26,11 +36,18 @@ if TYPE_CHECKING:
     from coordq.client.client import Client as Client
     from coordq.client.client import connect as connect
     from coordq.client.operations.publish import PublishResult as PublishResult
+    from coordq.client.sync_api.coordination.consensus import ConsensusGroup as ConsensusGroup
+    from coordq.client.sync_api.coordination.consensus import connect_consensus as connect_consensus
+    from coordq.client.sync_api.coordination.consensus_log import ConsensusLog as ConsensusLog
+    from coordq.client.sync_api.coordination.leader_term import LeaderTerm as LeaderTerm
     from coordq.client.sync_api.delivery import Delivery as Delivery
     from coordq.client.sync_api.flows import FlowHandle as FlowHandle
     from coordq.client.sync_api.sessions import Session as Session
     from coordq.client.sync_api.subscription import Subscription as Subscription
     from coordq.client.sync_api.tasks import TaskHandle as TaskHandle
+    from coordq.consensus.election import LeaderInfo as LeaderInfo
+    from coordq.consensus.log import LogEntry as LogEntry
+    from coordq.consensus.registry import RegistryEntry as RegistryEntry
     from coordq.errors import CoordqError as CoordqError
     from coordq.fleet.consensus_advice import ConsensusAdvice as ConsensusAdvice
     from coordq.fleet.consensus_advice import advise_consensus as advise_consensus
@@ -108,6 +125,17 @@ _MODULE_OF = {
     "allow_blocking_waits": "coordq.blocking_waits",
     "connect": "coordq.client.client",
     "connect_async": "coordq.client.async_client",
+    "AsyncConsensusGroup": "coordq.client.async_api.coordination.consensus",
+    "AsyncConsensusLog": "coordq.client.async_api.coordination.consensus_log",
+    "AsyncLeaderTerm": "coordq.client.async_api.coordination.leader_term",
+    "ConsensusGroup": "coordq.client.sync_api.coordination.consensus",
+    "ConsensusLog": "coordq.client.sync_api.coordination.consensus_log",
+    "LeaderInfo": "coordq.consensus.election",
+    "LeaderTerm": "coordq.client.sync_api.coordination.leader_term",
+    "LogEntry": "coordq.consensus.log",
+    "RegistryEntry": "coordq.consensus.registry",
+    "connect_consensus": "coordq.client.sync_api.coordination.consensus",
+    "connect_consensus_async": "coordq.client.async_api.coordination.consensus",
     "new_id": "coordq.ids",
     "synthesize": "coordq.work.flow.synthesis",
 }

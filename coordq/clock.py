@@ -1,4 +1,4 @@
-"""Reads the time, as the only module that does. Leases depend on Redis's clock, never on this."""
+"""Reads the time, as the only module that does. Leases in Redis depend on Redis's clock."""
 
 from __future__ import annotations
 
@@ -9,9 +9,15 @@ monotonic: Final = time.monotonic
 """Seconds on a clock that never steps, for waiting and measuring."""
 SKEW_MAX_MS: Final = 250
 """The local clock is used as it is if it differs from Redis's by at most this."""
+_LEASE_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # Linux, macOS
 
 _monotonic_offset_ms: int | None = None
 """Redis's time minus the monotonic one; None while this machine's clock is right."""
+
+
+def lease_time() -> float:
+    """Seconds on a clock that never steps and, unlike `monotonic`, runs during a suspend."""
+    return time.clock_gettime(_LEASE_CLOCK)
 
 
 def now_ms() -> int:

@@ -53,6 +53,10 @@ class InvalidSetting(InvalidInput):
     """An environment variable or an option has an unusable value. Correct or unset it."""
 
 
+class NoConsensusStore(InvalidSetting):
+    """No consensus store is configured. Run `coordq consensus dev`, and set COORDQ_CONSENSUS."""
+
+
 class InvalidName(InvalidInput):
     """A name does not match its pattern. Use the characters that the message lists."""
 
@@ -103,6 +107,10 @@ class InvalidTopic(InvalidInput):
 
 class InvalidMessage(InvalidInput):
     """A message body is not JSON, or its header is invalid. Correct it."""
+
+
+class InvalidValue(InvalidInput):
+    """A value for the registry or a log is not JSON, or would read back changed. Convert it."""
 
 
 class InvalidLimit(InvalidInput):
@@ -215,6 +223,10 @@ class MessageNotFound(NotFound):
     """The message is too old, had no receivers, or was never published. Check its id."""
 
 
+class LogTrimmed(NotFound):
+    """The entries were trimmed from the log. Start from a snapshot. Facts: trimmed_index."""
+
+
 class NoRoute(NotFound):
     """No agent matches a text. Rephrase it, or add a route.
 
@@ -300,6 +312,10 @@ class TooFewJudges(Refused):
     """Fewer than 3f+1 judges are, or would be left, on the list. Admit more judges."""
 
 
+class LogFull(Refused):
+    """A log holds a million batches. Trim it."""
+
+
 class DuplicateTask(Refused):
     """Another task holds this unique key. Use that task, or wait for its end."""
 
@@ -374,6 +390,10 @@ class ScriptError(CoordqError):
 
 class WaitTimeout(CoordqError, TimeoutError):
     """The result did not arrive in time. The task continues; wait again."""
+
+
+class ClientClosed(CoordqError):
+    """The client was closed before or during the call. Connect again."""
 
 
 class BlockingWait(CoordqError):

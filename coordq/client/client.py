@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordq.client.consensus.configured_url import configured_url
 from coordq.client.sync_api.client import Client
 from coordq.engine.sync_engine import open_engine
 
@@ -9,7 +10,12 @@ __all__ = ["Client", "connect"]
 
 
 def connect(
-    url: str | None = None, *, namespace: str | None = None, redis_timeout: float | None = 10.0
+    url: str | None = None,
+    *,
+    namespace: str | None = None,
+    redis_timeout: float | None = 10.0,
+    consensus: str | None = None,
+    gossip: str | None = None,
 ) -> Client:
     """Connects to a Redis. Threads may share the client, and forked processes may use it.
 
@@ -17,8 +23,13 @@ def connect(
         redis+cluster://h1,h2 or fake://. Default: COORDQ_URL, or the project's embedded server.
     namespace: the part of the Redis to use. Default: `?ns=` in the URL, COORDQ_NAMESPACE or "main".
     redis_timeout: seconds for which a call tries to reach Redis before it raises RedisUnreachable.
+    consensus: the store of `client.consensus`, etcd://a,b,c or quorum://a,b,c; it is contacted on
+        first use. Default: COORDQ_CONSENSUS, or none.
+    gossip: members through which `client.gossip` joins, as HOST:PORT,HOST:PORT.
 
     Raises InvalidURL, RedisUnreachable, RedisAccessDenied, ServerTooOld, EvictionEnabled,
     SchemaMismatch.
     """
-    return Client(open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout))
+    consensus = configured_url(consensus)  # a wrong one is refused before anything is opened
+    engine = open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)
+    return Client(engine, consensus=consensus, gossip=gossip)

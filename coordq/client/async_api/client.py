@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
+from coordq import settings
 from coordq.client import arguments
 from coordq.client.async_api.agents import AsyncAgentsAPI
 from coordq.client.async_api.base import AsyncAPIBase
@@ -28,13 +29,22 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.work.events import Event
 from coordq.work.queue import NamespaceStats
 
+if TYPE_CHECKING:
+    from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
+
 
 class AsyncClient(AsyncAPIBase):
     """A connection to a namespace, which event loops may share. Made by `connect_async`."""
 
-    def __init__(self, engine: AsyncEngine) -> None:
+    _consensus: AsyncConsensusAPI
+
+    def __init__(
+        self, engine: AsyncEngine, *, consensus: str | None = None, gossip: str | None = None
+    ) -> None:
         super().__init__(engine)
         self.engine = engine
+        self.consensus_url = consensus or settings.get("CONSENSUS")
+        self.gossip_seeds = gossip
         self.tasks = AsyncTasksAPI(engine)
         self.queues = AsyncQueuesAPI(engine)
         self.dead_letters = AsyncDeadLettersAPI(engine)
@@ -56,6 +66,17 @@ class AsyncClient(AsyncAPIBase):
         """The part of the Redis that this client uses."""
         return self._namespace
 
+    @property
+    def consensus(self) -> AsyncConsensusAPI:
+        """Leader elections, a registry and ordered logs; they work while Redis is down."""
+        if "_consensus" not in vars(self):
+            from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
+
+            # of threads that get here together, all use the first one's
+            made = AsyncConsensusAPI(self.consensus_url, self._namespace)
+            vars(self).setdefault("_consensus", made)
+        return self._consensus
+
     async def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
         return await self._run(read_stats(self._shards))
@@ -72,6 +93,8 @@ class AsyncClient(AsyncAPIBase):
 
     async def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        if "_consensus" in vars(self):
+            await self._consensus.close()
         await self.bus.close()
         await self.tasks.close()
         await self.flows.close()

@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
+from coordq import settings
 from coordq.client import arguments
 from coordq.client.operations.queues import read_stats
 from coordq.client.sync_api.agents import AgentsAPI
@@ -29,13 +30,22 @@ from coordq.engine.sync_engine import Engine
 from coordq.work.events import Event
 from coordq.work.queue import NamespaceStats
 
+if TYPE_CHECKING:
+    from coordq.client.sync_api.coordination.consensus import ConsensusAPI
+
 
 class Client(APIBase):
     """A connection to a namespace, which threads may share. Made by `connect`."""
 
-    def __init__(self, engine: Engine) -> None:
+    _consensus: ConsensusAPI
+
+    def __init__(
+        self, engine: Engine, *, consensus: str | None = None, gossip: str | None = None
+    ) -> None:
         super().__init__(engine)
         self.engine = engine
+        self.consensus_url = consensus or settings.get("CONSENSUS")
+        self.gossip_seeds = gossip
         self.tasks = TasksAPI(engine)
         self.queues = QueuesAPI(engine)
         self.dead_letters = DeadLettersAPI(engine)
@@ -57,6 +67,17 @@ class Client(APIBase):
         """The part of the Redis that this client uses."""
         return self._namespace
 
+    @property
+    def consensus(self) -> ConsensusAPI:
+        """Leader elections, a registry and ordered logs; they work while Redis is down."""
+        if "_consensus" not in vars(self):
+            from coordq.client.sync_api.coordination.consensus import ConsensusAPI
+
+            # of threads that get here together, all use the first one's
+            made = ConsensusAPI(self.consensus_url, self._namespace)
+            vars(self).setdefault("_consensus", made)
+        return self._consensus
+
     def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
         return self._run(read_stats(self._shards))
@@ -73,6 +94,8 @@ class Client(APIBase):
 
     def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        if "_consensus" in vars(self):
+            self._consensus.close()
         self.bus.close()
         self.tasks.close()
         self.flows.close()

@@ -1,0 +1,28 @@
+"""Runs the calls of `client.consensus`, its groups, logs and terms on shared connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from coordq.client.async_api.loop_runner import AsyncLoopRunner
+from coordq.client.consensus.store_connections import StoreConnections
+from coordq.engine.loop_local import LoopLocal
+
+R = TypeVar("R")
+
+
+class AsyncConsensusRunner:
+    """Gives each call the connections of the event loop that it runs on."""
+
+    def __init__(self) -> None:
+        self._loop = AsyncLoopRunner()
+        self._connections = LoopLocal(StoreConnections)
+
+    async def run(self, work: Callable[[StoreConnections], Coroutine[Any, Any, R]]) -> R:
+        """Returns the result of `work`. Raises ClientClosed."""
+        return await self._loop.run(lambda: self._connections.get().run(work))
+
+    async def close(self) -> None:
+        """Resigns all terms, and disconnects."""
+        await self._loop.close(self._connections.close)

@@ -1,0 +1,29 @@
+"""Runs logic that needs an event loop: on the caller's. The sync client has a thread for it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from coordq.errors import ClientClosed
+
+R = TypeVar("R")
+
+
+class AsyncLoopRunner:
+    """Awaits what it is given. State that belongs to a loop is kept in a `LoopLocal`."""
+
+    def __init__(self) -> None:
+        self._is_closed = False
+
+    async def run(self, work: Callable[[], Awaitable[R]]) -> R:
+        """Returns the result of `work()`. Raises ClientClosed."""
+        if self._is_closed:
+            raise ClientClosed("The client is closed. Connect again.")
+        return await work()
+
+    async def close(self, clean_up: Callable[[], Awaitable[object]]) -> None:
+        """Refuses further work, and runs `clean_up()`."""
+        if not self._is_closed:
+            self._is_closed = True
+            await clean_up()

@@ -1,0 +1,77 @@
+"""Checks the arguments of `client.consensus`, before anything is sent."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from math import inf
+from typing import Final
+
+from coordq import clock
+from coordq.errors import InvalidName, InvalidTime
+from coordq.names import KEY_MAX
+from coordq.number_validation import whole
+from coordq.work.options import to_seconds
+
+LEASE_MIN_S: Final = 0.1
+LEASE_MAX_S: Final = 3600.0
+NUMBER_MAX: Final = 2**52
+"""Of versions, indexes and floors: what follows them is still exact in Lua and JavaScript."""
+_KEY: Final = re.compile(r"[A-Za-z0-9_./:@=-]{1,200}\Z")
+
+
+def check_key(key: object) -> None:
+    """Raises InvalidName unless `key` can be a key of the registry."""
+    if not isinstance(key, str) or _KEY.match(key) is None:
+        raise InvalidName(
+            f"key {key!r:.60} is not allowed: use 1 to 200 of letters, digits and '_./:@=-'.",
+            kind="key",
+            name=key,
+        )
+
+
+def check_number(option: str, value: object) -> None:
+    """Raises InvalidOption unless `value` is None, a version or an index."""
+    if value is not None:
+        whole(option, value, 0, NUMBER_MAX)
+
+
+def holder_name(holder: object) -> str:
+    """Returns what a leader calls itself; HOST:PID for None. Raises InvalidName."""
+    if holder is None:
+        return f"{socket.gethostname()}:{os.getpid()}"
+    if not isinstance(holder, str) or not holder.isprintable() or not 0 < len(holder) <= KEY_MAX:
+        raise InvalidName(
+            f"holder {holder!r:.60} is not allowed: use 1 to {KEY_MAX} printable characters.",
+            kind="holder",
+            name=holder,
+        )
+    return holder
+
+
+def lease_seconds(lease: object) -> float:
+    """Returns the length of a lease. Raises InvalidTime."""
+    seconds = to_seconds("lease", lease)
+    if not LEASE_MIN_S <= seconds <= LEASE_MAX_S:
+        raise InvalidTime(
+            f"lease={lease!r}: give {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds.", option="lease"
+        )
+    return seconds
+
+
+def request_seconds(timeout: object) -> float:
+    """Returns how long a request may take. Raises InvalidTime."""
+    if seconds := to_seconds("timeout", timeout):
+        return seconds
+    raise InvalidTime(f"timeout={timeout!r}: give more than 0 seconds.", option="timeout")
+
+
+def wait_seconds(timeout: object) -> float:
+    """Returns how long to wait; infinity for None. Raises InvalidTime."""
+    return inf if timeout is None else to_seconds("timeout", timeout)
+
+
+def deadline_after(timeout: object) -> float:
+    """Returns when a wait ends, by the monotonic clock. Raises InvalidTime."""
+    return clock.monotonic() + wait_seconds(timeout)

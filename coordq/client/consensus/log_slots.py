@@ -1,0 +1,144 @@
+"""Finds, fills and trims the slots of a log, by the rules of `coordq.consensus.log`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+
+from coordq.client.consensus.register_scope import PAGE, ConflictRetries, RegisterScope, gather_all
+from coordq.consensus.json_value import unrecognized
+from coordq.consensus.log import (
+    RING_SLOTS,
+    LogBounds,
+    LogEnd,
+    LogSlot,
+    encode_batch,
+    locate_slot,
+    search_slots,
+)
+from coordq.consensus.register import Register
+from coordq.errors import Conflict, InvalidOption, LogFull
+
+SEARCH_AFTER_CONFLICTS: Final = 4
+"""A writer that has lost so many slots in a row may be far behind, and searches for the end."""
+TRIM_STEP: Final = 1024
+"""A trim stores its progress after so many slots."""
+
+
+class LogSlots:
+    """The registers of one log, and the latest end that this client has seen."""
+
+    def __init__(self, scope: RegisterScope, name: str, *, ring_slots: int = RING_SLOTS) -> None:
+        self.name, self.key, self.timeout_s = name, f"log/{name}", scope.timeout_s
+        self.end = LogEnd()
+        self.sent_after = 0
+        """The index that the batch sent last was to follow."""
+        self._scope = scope.below(f"{self.key}/")
+        self._ring_slots = ring_slots
+
+    def _locate(self, slot: int) -> tuple[str, int]:
+        number, empty_version = locate_slot(slot, self._ring_slots)
+        return str(number), empty_version
+
+    def _observe(self, slot: int, register: Register) -> LogSlot:
+        key, empty_version = self._locate(slot)
+        content = LogSlot.decode(register, empty_version, key=f"{self.key}/{key}")
+        if content.state == "filled":
+            self.end = max(self.end, LogEnd(slot + 1, content.last_index))
+        return content
+
+    async def read(self, slot: int) -> LogSlot:
+        """Returns the content of a slot."""
+        return self._observe(slot, await self._scope.read(self._locate(slot)[0]))
+
+    async def wait_until_filled(self, slot: int, timeout_s: float) -> LogSlot | None:
+        """Returns the content of a slot once it was filled; None after the timeout."""
+        register = await self._scope.wait_for_change(*self._locate(slot), timeout_s)
+        return None if register is None else self._observe(slot, register)
+
+    async def read_bounds(self) -> LogBounds:
+        """Returns how far the log was trimmed and filled."""
+        return LogBounds.decode(await self._scope.read("bounds"), key=self.key)
+
+    async def raise_bounds(self, least: LogBounds) -> LogBounds:
+        """Makes the stored bounds at least `least`, and returns them."""
+        register = await self._scope.read("bounds")
+        while (bounds := LogBounds.decode(register, key=self.key)) != bounds.merge(least):
+            merged = bounds.merge(least).encode()
+            _, register = await self._scope.write("bounds", merged, register.version)
+        return bounds
+
+    async def _search(self, index: float, start: int, low: int) -> int:
+        search = search_slots(start, low=low)
+        slot = next(search)
+        while True:
+            content = await self.read(slot)
+            try:
+                slot = search.send(content.ends_by(index))
+            except StopIteration as found:
+                return int(found.value)
+
+    async def find_end(self) -> LogEnd:
+        """Returns the end that the log had at a moment during the call."""
+        start, previous = self.end.slot or (await self.read_bounds()).filled_slots, None
+        # The last batch is never trimmed: if the one found is, the log has grown meanwhile.
+        while True:
+            start = await self._search(inf, max(start, self.end.slot), self.end.slot - 1)
+            if start <= self.end.slot:
+                return self.end
+            if start == previous:
+                raise unrecognized(self.key)
+            previous = start
+
+    async def find_slot_after(self, index: int, end: LogEnd) -> int:
+        """Returns the slot with the entry after `index`, or that of `end` if there is none."""
+        if index >= end.last_index:
+            return end.slot
+        return await self._search(index, end.slot - 1, -1) if index else 0
+
+    async def append(self, arrays: Sequence[bytes], count: int, if_last_index: int | None) -> int:
+        """Writes one batch into the first empty slot; returns the index before its first entry."""
+        retries = ConflictRetries(self.key, self.timeout_s)
+        if self.end.slot == 0 or self.end.last_index < (if_last_index or 0):
+            await self.find_end()
+        while True:
+            slot, after = self.end
+            if if_last_index not in {None, after}:
+                raise Conflict(
+                    f"The log {self.name!r} has reached index {after}, not {if_last_index}. "
+                    "Nothing was appended; read on, and try again.",
+                    last_index=after,
+                )
+            key, empty_version = self._locate(slot)
+            self.sent_after = after
+            batch = encode_batch(arrays, after=after, count=count)
+            written, register = await self._scope.write(key, batch, empty_version)
+            state = self._observe(slot, register).state
+            if written:
+                return after
+            if state == "blocked":
+                raise LogFull(
+                    f"The log {self.name!r} holds {self._ring_slots:,} batches. Nothing was "
+                    "appended; call trim() for the entries that nobody needs any more."
+                )
+            retries.lost()  # without a pause, in which the next slot would be taken too
+            if state == "trimmed" or retries.count % SEARCH_AFTER_CONFLICTS == 0:
+                await self.find_end()
+
+    async def trim(self, through: int) -> None:
+        """Hides the entries up to an index, then empties their slots, except the log's last."""
+        end = await self.find_end()
+        if through > end.last_index:
+            raise InvalidOption(
+                f"through={through}: the log {self.name!r} ends at index {end.last_index}.",
+                option="through",
+            )
+        bounds = await self.raise_bounds(LogBounds(trimmed_index=through, filled_slots=end.slot))
+        kept = min(await self.find_slot_after(bounds.trimmed_index, end), end.slot - 1)
+        for first in range(bounds.freed_slots, kept, PAGE):
+            freed = min(first + PAGE, kept)
+            places = map(self._locate, range(first, freed))
+            await gather_all(self._scope.write(key, None, empty + 1) for key, empty in places)
+            if freed == kept or freed % TRIM_STEP < PAGE:
+                await self.raise_bounds(LogBounds(freed_slots=freed))

@@ -1,0 +1,112 @@
+"""What `client.consensus` keeps for one event loop: stores, candidates, and the ends of logs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+from typing import Any, Final, NamedTuple, TypeVar
+
+from coordq.background_tasks import BackgroundTasks
+from coordq.client.consensus.election import Election, LeaderLease, LeaderObserver
+from coordq.client.consensus.log_slots import LogSlots
+from coordq.client.consensus.log_writer import LogWriter
+from coordq.client.consensus.register_scope import RegisterScope, gather_all
+from coordq.consensus.store import ConsensusStoreProtocol
+from coordq.engine.consensus.open_store import open_store
+from coordq.errors import ClientClosed, NoConsensusStore
+
+T = TypeVar("T")
+REMEMBERED_NAMES: Final = 4096
+"""Of logs, and of elections. A forgotten one costs a search, or a longer wait."""
+
+
+class ScopeAddress(NamedTuple):
+    """Where the registers of a group are."""
+
+    url: str | None
+    prefix: str
+    timeout_s: float
+
+    def __repr__(self) -> str:
+        return f"ScopeAddress({self.prefix!r})"  # the URL may hold a password
+
+
+class StoreConnections:
+    """Opens stores when they are needed, and ends all that uses them when it is closed."""
+
+    def __init__(self) -> None:
+        self._stores: dict[str, ConsensusStoreProtocol] = {}
+        self._elections: dict[object, Election] = {}
+        self._calls: set[asyncio.Future[object]] = set()
+        self._tasks = BackgroundTasks()
+        self._is_closed = False
+        self.log = lru_cache(REMEMBERED_NAMES)(self._new_log)
+        self.observer = lru_cache(REMEMBERED_NAMES)(self._new_observer)
+
+    def scope(self, address: ScopeAddress) -> RegisterScope:
+        """Returns the registers at an address. Raises NoConsensusStore, InvalidURL."""
+        if address.url is None:
+            raise NoConsensusStore(
+                "No consensus store is configured. Run `coordq consensus dev`, and give the address"
+                " that it prints as COORDQ_CONSENSUS or connect(consensus=...)."
+            )
+        if address.url not in self._stores:
+            self._stores[address.url] = open_store(address.url)
+        return RegisterScope(self._stores[address.url], address.prefix, address.timeout_s)
+
+    def _new_log(self, address: ScopeAddress, name: str) -> LogWriter:
+        return LogWriter(LogSlots(self.scope(address), name), self._tasks)
+
+    def _new_observer(self, _address: ScopeAddress, name: str) -> LeaderObserver:
+        return LeaderObserver(name)
+
+    async def run(self, work: Callable[[StoreConnections], Awaitable[T]]) -> T:
+        """Runs one call of the client. Raises ClientClosed if `close` comes before its end."""
+        if self._is_closed:
+            raise ClientClosed("The client is closed. Connect again.")
+        call: asyncio.Future[Any] = BackgroundTasks.start_awaited(work(self))
+        self._calls.add(call)
+        try:
+            result: T = await call
+        except asyncio.CancelledError:
+            caller = asyncio.current_task()
+            if caller is None or caller.cancelling():
+                raise
+            raise ClientClosed(
+                "The client was closed during the call. A write may have taken effect."
+            ) from None
+        finally:
+            self._calls.discard(call)
+        return result
+
+    async def campaign(
+        self, token: object, election: Election, epoch_floor: int, timeout_s: float | None
+    ) -> LeaderLease:
+        """Campaigns. The caller chooses `token`, so it can resign even if it is interrupted."""
+        self._elections[token] = election
+        return await election.campaign(epoch_floor=epoch_floor, timeout_s=timeout_s)
+
+    async def wait_until_lost(self, token: object, timeout_s: float | None) -> None:
+        """Waits for the end of a term, or the timeout."""
+        if election := self._elections.get(token):
+            await election.wait_until_lost(timeout_s)
+
+    async def resign(self, token: object) -> None:
+        """Ends a campaign or term, if it is one of this loop."""
+        if election := self._elections.get(token):
+            try:
+                await election.resign()
+            finally:
+                if not self._is_closed:  # else `close` has interrupted this, and resigns itself
+                    self._elections.pop(token, None)
+
+    async def close(self) -> None:
+        """Interrupts calls, resigns all terms, and disconnects."""
+        self._is_closed = True
+        for call in self._calls:
+            call.cancel()
+        await asyncio.gather(*self._calls, return_exceptions=True)
+        await self._tasks.close()
+        await gather_all(election.resign() for election in self._elections.values())
+        await gather_all(store.close() for store in self._stores.values())
