@@ -57,7 +57,10 @@ def generate() -> dict[str, str]:
             for old, new in RULES:
                 text = re.sub(old, new, text)
             Path(folder, name).parent.mkdir(exist_ok=True)
-            Path(folder, f"{name}.py").write_text(HEADER.format(name=name) + text)
+            header = HEADER.format(name=name)
+            if "/" in name:  # too long for one line
+                header = header.replace(" from ", "\n# from ")
+            Path(folder, f"{name}.py").write_text(header + text)
         _ruff("check", "--select=I,F401,UP028", "--fix", "--unsafe-fixes", folder)
         _ruff("format", folder)
         return {name: Path(folder, f"{name}.py").read_text() for name in MODULES}
