@@ -27,12 +27,14 @@ class VoterStatus:
     address: str
     """HOST:PORT, as clients reach it."""
     id: str
-    state: Literal["voting", "catching-up", "unreachable", "wrong-identity"]
+    state: Literal["voting", "catching-up", "unreachable", "wrong-identity", "unsafe"]
     version: str = ""
     """Of the server; empty if it does not answer."""
     is_leader: bool = False
     """Only etcd has a leader."""
     round_trip_ms: float | None = None
+    problem: str = ""
+    """Why it does not vote, if that is known."""
 
 
 @dataclass(frozen=True, slots=True)
