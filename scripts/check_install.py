@@ -39,6 +39,12 @@ DEVELOPMENT_EXTRAS: Final = {"test", "lint", "dev"}
 HUB: Final = re.compile(r"HF_\w+|SSL_CERT_\w+|(?i:(?:https|no)_proxy)")
 """The environment variables with which this machine reaches the Hugging Face hub."""
 USES: Final = {
+    "etcd": """
+import asyncio
+from coordq.engine.consensus.open_store import open_store
+status = asyncio.run(open_store("etcd://127.0.0.1:1").status(timeout_s=10))
+assert status.voters[0].state == "unreachable"
+""",
     "fake": """
 import coordq
 with coordq.connect("fake://") as client:

@@ -1,13 +1,28 @@
-"""Starts the servers of either store for a test."""
+"""Starts the servers of either store for a test, and connects to them."""
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import os
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
 
 from benchmarks.coordination.etcd_cluster import EtcdCluster, find_etcd
+from benchmarks.coordination.voter_cluster import VoterCluster
+from coordq.consensus.register import WRITE_ID_BYTES, RegisterWrite
+from coordq.consensus.store import ConsensusStoreProtocol, WriteResult
+from coordq.engine.consensus.open_store import open_store
+from tests.waiting import wait_until_async
+
+FULL = os.environ.get("FULL_SUITES") == "1"
+LONG_S = 60.0
+"""The timeout of a call that must succeed."""
+SHORT_S = 0.3
+"""The timeout of a call that cannot succeed."""
 
 
 def require_etcd() -> None:
@@ -20,8 +35,47 @@ def require_etcd() -> None:
 def start_cluster(kind: str, size: int = 3, **options: Any) -> Any:
     """Returns a VoterCluster or an EtcdCluster, for a `with` block."""
     if kind == "quorum":
-        from benchmarks.coordination.voter_cluster import VoterCluster
-
         return VoterCluster(size, **options)
     require_etcd()
     return EtcdCluster(size, **{"election_ms": 500, **options})
+
+
+def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Lets pytest run an async test."""
+
+    @functools.wraps(test)
+    def run(**fixtures: Any) -> None:
+        asyncio.run(test(**fixtures))
+
+    return run
+
+
+@asynccontextmanager
+async def opened(url: str) -> AsyncIterator[ConsensusStoreProtocol]:
+    """A client of a store."""
+    store = open_store(url)
+    try:
+        yield store
+    finally:
+        await store.close()
+
+
+def new_write(value: bytes | None, if_version: int = 0) -> RegisterWrite:
+    return RegisterWrite(value, if_version, os.urandom(WRITE_ID_BYTES))
+
+
+async def put(
+    store: ConsensusStoreProtocol, key: str, value: bytes | None, if_version: int = 0
+) -> WriteResult:
+    return await store.compare_and_set(key, new_write(value, if_version), timeout_s=LONG_S)
+
+
+async def wait_for_voters(store: ConsensusStoreProtocol, addresses: list[str]) -> Any:
+    """Returns the status once exactly these voters answer, and are a majority."""
+
+    async def reached() -> object:
+        status = await store.status(timeout_s=5)
+        voting = {voter.address for voter in status.voters if voter.state == "voting"}
+        return status.has_majority and voting == set(addresses) and status
+
+    return await wait_until_async(reached, what=f"the voters {addresses}")

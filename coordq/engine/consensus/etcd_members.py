@@ -33,7 +33,7 @@ PROBE_S: Final = 2.0
 _UNHEALTHY: Final = "unhealthy cluster"
 _REFUSALS: Final = {
     _UNHEALTHY: "etcd wants its members connected for 5 s; remove those that are lost first",
-    "not enough started members": "too few running members would be left; start those that are down",
+    "not enough started members": "too few running members would be left; start the others",
     "too many learner": "etcd has another learner; finish adding it, or remove it",
     "in sync with leader": "the new member has not caught up; see its log",
 }
@@ -141,7 +141,8 @@ class EtcdMembers:
         deadline, step = clock.monotonic() + timeout_s, partial(self._step, change)
         try:
             while not await self._endpoints.run(step, timeout_s=deadline - clock.monotonic()):
-                await asyncio.sleep(POLL_S if change.waits_for else 0)
+                if change.waits_for:
+                    await asyncio.sleep(POLL_S)
         except NoMajority as error:
             unfinished = "The change of voters is not finished; repeat it to go on."
             if change.waits_for:

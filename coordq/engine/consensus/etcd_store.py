@@ -35,7 +35,7 @@ class _StoredRegister(NamedTuple):
 
 
 class EtcdStore:
-    """A `ConsensusStoreProtocol` on etcd. Also raises StoreAccessDenied, StoreFull, UnsafeServer."""
+    """A `ConsensusStoreProtocol`. Calls also raise StoreAccessDenied, StoreFull, UnsafeServer."""
 
     def __init__(self, url: StoreURL) -> None:
         self._endpoints = EtcdEndpoints(url)

@@ -13,19 +13,26 @@ from pathlib import Path
 from typing import Self
 
 from benchmarks.coordination.ports import HOST, reserve_ports
+from benchmarks.coordination.voter_proxy import VoterProxy
 from coordq.engine.consensus.store_url import StoreURL
 from coordq.engine.consensus.voter_process import VoterProcess
 
 
 class VoterCluster:
-    """Voters that run inside a `with` block. formed: whether they are made a group."""
+    """Voters that run inside a `with` block. formed: whether they are made a group.
 
-    def __init__(self, size: int = 3, *, password: str = "", formed: bool = True) -> None:
+    proxied: clients go through proxies, which `cut` needs and which cost time.
+    """
+
+    def __init__(
+        self, size: int = 3, *, password: str = "", formed: bool = True, proxied: bool = False
+    ) -> None:
         self.size = size
         self.voters: list[VoterProcess] = []
         self.addresses: list[str] = []
         """As clients reach the voters; spares follow the first `size`."""
-        self._password, self._formed = password, formed
+        self.proxies: list[VoterProxy] = []
+        self._password, self._formed, self._proxied = password, formed, proxied
         self._stack = ExitStack()
 
     @property
@@ -44,6 +51,9 @@ class VoterCluster:
         voter.start()
         self._stack.callback(voter.kill)
         self.voters.append(voter)
+        if self._proxied:
+            (port,) = reserve_ports(1, self._stack)
+            self.proxies.append(self._stack.enter_context(VoterProxy(port, voter.port)))
         self.addresses.append(f"{HOST}:{port}")
         return self.addresses[-1]
 
@@ -65,6 +75,15 @@ class VoterCluster:
     def resume(self, index: int) -> None:
         """Lets a frozen voter continue."""
         self._signal(index, signal.SIGCONT)
+
+    def cut(self, index: int) -> None:
+        """Lets nothing pass between a voter and its clients; voters have no other links."""
+        assert self._proxied, "cut() needs proxied=True"
+        self.proxies[index].cut()
+
+    def heal(self, index: int) -> None:
+        """Undoes `cut`; what was sent meanwhile arrives now."""
+        self.proxies[index].heal()
 
     def _signal(self, index: int, number: int) -> None:
         if self.voters[index].is_running:
