@@ -12,7 +12,7 @@ def diversity_warnings(agents: Sequence[object]) -> tuple[str, ...]:
     """Returns a sentence for each of the attributes TRAITS that is known and the same for all."""
     warnings = []
     for trait in TRAITS if len(agents) > 1 else ():
-        values = [getattr(agent, trait) or "" for agent in agents]
+        values = [str(getattr(agent, trait) or "") for agent in agents]
         if values[0] and len({value.casefold() for value in values}) == 1:
             warnings.append(
                 f"All {len(agents)} agents have the {trait} {values[0]!r}: "

@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
+from coordq.consensus.diversity import TRAITS, diversity_warnings
 from coordq.errors import InvalidInput
 from coordq.json_fields import JSONFields
 
@@ -29,6 +30,10 @@ class AgentAnswer(JSONFields):
     """The id of the task that gave it."""
     about: Mapping[str, Any] | None = None
     """Further data of the agent, such as its own score. Kept, never used."""
+    role: str | None = None
+    owner: str | None = None
+    model: str | None = None
+    """Role, owner and model are what the agent says of itself. They decide only about warnings."""
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, without empty optional fields."""
@@ -104,6 +109,20 @@ class Synthesis:
             if sum(agent in opinion.agents for opinion in self.opinions) > 1
         )
 
+    @property
+    def voters(self) -> tuple[dict[str, str | None], ...]:
+        """Name (`agent`), role, owner and model of each agent that answered; None if not given."""
+        fields = ("agent", *TRAITS)
+        return tuple({name: getattr(one, name) for name in fields} for one in self._one_per_agent())
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """A sentence for a role, owner or model that all agents that answered have."""
+        return diversity_warnings(self._one_per_agent())
+
+    def _one_per_agent(self) -> list[AgentAnswer]:
+        return list({one.agent: one for group in self.opinions for one in group.answers}.values())
+
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, with the counts."""
         majority = self.majority
@@ -116,6 +135,8 @@ class Synthesis:
             "opinions": [opinion.to_json() for opinion in self.opinions],
             "silent": list(self.silent),
             "inconsistent_agents": list(self.inconsistent_agents),
+            "voters": list(self.voters),
+            "warnings": list(self.warnings),
         }
 
 

@@ -9,9 +9,9 @@ Every worker can run it. Its arguments are filled in like those of other tasks
     at_least  how many agents must answer; by default one, unless none was asked
     answers   how each step ended, {"ok": <result>} or {"error": ...}; filled in
 
-If a result is an object with `value`, and perhaps `evidence` and `about`, these are the fields of
-the answer; any other result is the answer itself. A step that failed or was cancelled counts as
-asked, and as silent. A step that was skipped was not asked.
+If a result is an object with `value`, and perhaps `evidence`, `about`, `role`, `owner` and `model`,
+these are the fields of the answer; any other result is the answer itself. A step that failed or was
+cancelled counts as asked, and as silent. A step that was skipped was not asked.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ import json
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
+from coordq.consensus.diversity import TRAITS
 from coordq.errors import InvalidArguments, TooFewAnswers
 from coordq.number_validation import is_whole
 from coordq.work.flow.invalid_flow import refuse
 from coordq.work.flow.step import Step, StepGroup, StepResult, Value
 from coordq.work.flow.synthesis import COMPARISON_KEYS, AgentAnswer, synthesize
 
-_ANSWER_FIELDS = frozenset({"value", "evidence", "about"})
+_ANSWER_FIELDS = frozenset({"value", "evidence", "about", *TRAITS})
 
 
 def synthesis_args(
@@ -119,7 +120,12 @@ def _answer(agent: str, result: Any) -> AgentAnswer:
         evidence = [evidence]
     if evidence is not None and not isinstance(evidence, list):
         _refuse(agent, f"`evidence` is {type(evidence).__name__}, not a text or a list")
-    return AgentAnswer(agent, result["value"], tuple(map(_as_text, evidence or ())), about=about)
+    traits = {name: result.get(name) for name in TRAITS}
+    for name, trait in traits.items():
+        if not isinstance(trait, str | None):
+            _refuse(agent, f"`{name}` is {type(trait).__name__}, not a text")
+    texts = tuple(map(_as_text, evidence or ()))
+    return AgentAnswer(agent, result["value"], texts, about=about, **traits)
 
 
 def _as_text(evidence: Any) -> str:

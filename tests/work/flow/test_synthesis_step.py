@@ -342,3 +342,22 @@ def test_every_agent_is_counted_once(ended: list[dict[str, Any]], same: str) -> 
     most = max((len(one["agents"]) for one in values["opinions"]), default=0)
     assert values["agree"] == (most if 2 * most > len(asked) else 0)
     assert json.loads(json.dumps(values)) == values
+
+
+def test_voters_are_named_and_sameness_is_warned_of() -> None:
+    """Agents on one model fail alike. What only some agents name is not known to be the same."""
+    ada = {"value": 1, "role": "critic", "owner": "acme", "model": "m1"}
+    found = synthesize(["ada", "bob"], {"ok": ada}, {"ok": ada | {"role": None, "owner": "zeta"}})
+
+    assert found["unanimous"]
+    assert found["voters"] == [
+        {"agent": "ada", "role": "critic", "owner": "acme", "model": "m1"},
+        {"agent": "bob", "role": None, "owner": "zeta", "model": "m1"},
+    ]
+    assert found["warnings"] == [
+        "All 2 agents have the model 'm1': they may all be wrong in the same way."
+    ]
+    assert len(synthesize(["ada", "bob"], {"ok": ada}, {"ok": ada})["warnings"]) == 3
+    assert not synthesize(["ada"], {"ok": ada})["warnings"]
+    with pytest.raises(InvalidArguments, match="`model` is int, not a text"):
+        synthesize(["ada"], {"ok": ada | {"model": 4}})
