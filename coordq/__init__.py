@@ -45,6 +45,9 @@ if TYPE_CHECKING:
     from coordq.client.sync_api.sessions import Session as Session
     from coordq.client.sync_api.subscription import Subscription as Subscription
     from coordq.client.sync_api.tasks import TaskHandle as TaskHandle
+    from coordq.consensus.byzantine.certificate import Certificate as Certificate
+    from coordq.consensus.byzantine.evidence import Evidence as Evidence
+    from coordq.consensus.byzantine.judge_list import JudgeList as JudgeList
     from coordq.consensus.election import LeaderInfo as LeaderInfo
     from coordq.consensus.log import LogEntry as LogEntry
     from coordq.consensus.registry import RegistryEntry as RegistryEntry
@@ -92,16 +95,19 @@ _MODULE_OF = {
     "Batch": "coordq.work.handlers.batch",
     "RouteCacheOptions": "coordq.fleet.semantic.cache",
     "CausalContext": "coordq.causal_clock",
+    "Certificate": "coordq.consensus.byzantine.certificate",
     "Client": "coordq.client.client",
     "Context": "coordq.work.handlers.context",
     "CoordqError": "coordq.errors",
     "RouteDecision": "coordq.fleet.semantic.decision",
     "Delivery": "coordq.client.sync_api.delivery",
     "Depends": "coordq.work.handlers.injection",
+    "Evidence": "coordq.consensus.byzantine.evidence",
     "Flow": "coordq.work.flow.flow",
     "FlowHandle": "coordq.client.sync_api.flows",
     "ConsumerGroup": "coordq.bus.consumer_group",
     "INJECTED": "coordq.work.handlers.injection",
+    "JudgeList": "coordq.consensus.byzantine.judge_list",
     "Message": "coordq.bus.message",
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.options",

@@ -86,7 +86,9 @@ class Simulation:
         self.decision = (
             decision_of(size, "equal", expires_at_ms=20_000) if self.is_equal else decision_of(size)
         )
-        self.liars = Liars(self, rng.sample(range(size), (size - 1) // 3))
+        faults = (size - 1) // 3
+        # Liars do most harm as the first primaries.
+        self.liars = Liars(self, rng.sample(range(rng.choice((faults + 1, size))), faults))
         self.honest = [judge for judge in range(size) if judge not in self.liars.judges]
         self.fair_at_ms = rng.choice((0, 600, 1500, 3000))
         self.loss = rng.choice((0, 0.1, 0.3))

@@ -92,4 +92,4 @@ def test_the_simulator_finds_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(owner, name, names[name])
 
     with pytest.raises(PropertyBroken, match=broken):
-        simulate(range(1000))
+        simulate(range(3000), size=6 if name == "quorum" else 4)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import cached_property
 from typing import TYPE_CHECKING, Self
 
 from coordq import settings
@@ -31,6 +32,7 @@ from coordq.work.queue import NamespaceStats
 
 if TYPE_CHECKING:
     from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
+    from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
 
 
 class AsyncClient(AsyncAPIBase):
@@ -76,6 +78,13 @@ class AsyncClient(AsyncAPIBase):
             made = AsyncConsensusAPI(self.consensus_url, self._namespace)
             vars(self).setdefault("_consensus", made)
         return self._consensus
+
+    @cached_property
+    def judges(self) -> AsyncJudgesAPI:
+        """The signed list of the agents that may sign verdicts."""
+        from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
+
+        return AsyncJudgesAPI(self.consensus, self._namespace)
 
     async def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cached_property
 from typing import TYPE_CHECKING, Self
 
 from coordq import settings
@@ -32,6 +33,7 @@ from coordq.work.queue import NamespaceStats
 
 if TYPE_CHECKING:
     from coordq.client.sync_api.coordination.consensus import ConsensusAPI
+    from coordq.client.sync_api.coordination.judges import JudgesAPI
 
 
 class Client(APIBase):
@@ -77,6 +79,13 @@ class Client(APIBase):
             made = ConsensusAPI(self.consensus_url, self._namespace)
             vars(self).setdefault("_consensus", made)
         return self._consensus
+
+    @cached_property
+    def judges(self) -> JudgesAPI:
+        """The signed list of the agents that may sign verdicts."""
+        from coordq.client.sync_api.coordination.judges import JudgesAPI
+
+        return JudgesAPI(self.consensus, self._namespace)
 
     def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""

@@ -189,6 +189,13 @@ class JudgeList(JSONFields):
             self._check_enough_without(judge)
         return self._next([other for other in self.judges if other is not judge], operator)
 
+    def replace_key(self, name: str, public_key: str, operator: SigningKey) -> JudgeList:
+        """Returns the list with a judge's new key; an exclusion stays. Raises JudgeNotFound."""
+        judge = self._require(name)
+        if judge.public_key == public_key:
+            return self
+        return self._replacing(replace(judge, public_key=public_key), operator)
+
     def check_follows(self, known: JudgeList) -> None:
         """Raises InvalidJudgeList unless this is the list `known`, or a later version of it."""
         if (self.namespace, self.group) != (known.namespace, known.group):

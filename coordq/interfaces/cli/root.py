@@ -73,7 +73,11 @@ SECTIONS: Final[Sections] = {
     "Coordination between agents": {
         "advise": CommandSpec(
             "agents.advise", "Recommend a consensus strategy for a number of agents."
-        )
+        ),
+        "judges": CommandSpec(
+            "coordination.judges",
+            "Admit and run the agents that sign verdicts, and check their signatures.",
+        ),
     },
     "Tools": {
         "init": CommandSpec("system.init_completion_version", "Create a project with workers."),

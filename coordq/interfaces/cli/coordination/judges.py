@@ -1,0 +1,241 @@
+"""`coordq judges`: keys, the list of judges, and offline checks. None of these needs Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import IO, TYPE_CHECKING, Any, Final
+
+import click
+
+from coordq import settings
+from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
+from coordq.interfaces.cli.coordination.consensus_option import consensus_option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.views.table import Column, Row, print_table, print_text
+
+if TYPE_CHECKING:
+    from coordq.client.sync_api.coordination.judges import JudgesAPI
+    from coordq.consensus.byzantine.certificate import Certificate
+    from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
+
+_EXAMPLES: Final = """\b
+Examples:
+  coordq judges key operator.key
+  coordq judges create --key operator.key --file judges.json
+  coordq judges admit ann PUBLIC_KEY --owner acme --key operator.key --file judges.json
+  coordq judges verify certificate.json --file judges.json
+"""
+_COLUMNS: Final = (
+    Column("Judge"),
+    Column("State"),
+    Column("Owner"),
+    Column("Role"),
+    Column("Model"),
+    Column("Public key", truncate=True),
+)
+_place_options = option_group(
+    option("--group NAME", "The group of judges.", default="default"),
+    option("--file PATH", "The list, also COORDQ_JUDGES_FILE. Default: in the consensus store."),
+    consensus_option,
+)
+_read_options = option_group(
+    _place_options,
+    option(
+        "--operator-key PUBLIC_KEY",
+        "Refuse a list that another key signed, also COORDQ_OPERATOR_PUBLIC_KEY.",
+    ),
+)
+_change_options = option_group(
+    option("--key PATH", "The file with the operator's private key.", required=True), _place_options
+)
+
+
+@click.group("judges", cls=CLIGroup, epilog=_EXAMPLES)
+def judges_command(_cli: GlobalOptions) -> None:
+    """Admit and run the agents that sign verdicts, and check their signatures."""
+
+
+def _judges(cli: GlobalOptions) -> JudgesAPI:
+    from coordq.client.sync_api.coordination.consensus import connect_consensus
+    from coordq.client.sync_api.coordination.judges import JudgesAPI
+    from coordq.engine.redis_url import parse
+
+    namespace = parse(cli.url, namespace=cli.namespace).namespace
+    consensus = connect_consensus(cli.consensus, namespace=namespace)
+    return JudgesAPI(click.get_current_context().with_resource(consensus), namespace)
+
+
+def _summary(judges: JudgeList) -> str:
+    return (
+        f"Version {judges.version} of the group {judges.group}: {len(judges.active)} admitted, "
+        f"{3 * judges.faults + 1} needed."
+    )
+
+
+@judges_command.command("key")
+@click.argument("path")
+@option("--show", "Print the public key of an existing file.", is_flag=True)
+def judges_key(cli: GlobalOptions, *, path: str, show: bool) -> None:
+    """Write a new private key to a file, and print its public key."""
+    from coordq.client.judge_files import create_key, read_key
+
+    key = read_key(path) if show else create_key(path)
+    cli.print({"public_key": key.public_key}, key.public_key)
+
+
+@judges_command.command("create")
+@option("--faults N", "How many judges may lie. The list needs 3N+1.", type=int, default=1)
+@option("--work-bits N", "Admission costs 2^N hashes. Default: off.", type=int, default=0)
+@_change_options
+def judges_create(cli: GlobalOptions, **options: Any) -> None:
+    """Create an empty list of judges, which only this key can change."""
+    judges = _judges(cli).create(**options)
+    cli.print(judges, _summary(judges))
+
+
+@judges_command.command("admit")
+@click.argument("name")
+@click.argument("public_key")
+@option("--owner TEXT", "Who controls its key. Each judge has another owner.", required=True)
+@option("--role TEXT", "Its role, shown with each verdict.", default="")
+@option("--model TEXT", "Its model, shown with each verdict.", default="")
+@option("--proof-of-work N", "What `coordq judges proof-of-work` printed.", type=int)
+@_change_options
+def judges_admit(cli: GlobalOptions, *, name: str, **options: Any) -> None:
+    """Add a judge to the list."""
+    judges = _judges(cli).admit(name, **options)
+    cli.print(judges, f"Admitted {name}. {_summary(judges)}")
+
+
+@judges_command.command("list")
+@_read_options
+def judges_list(cli: GlobalOptions, **options: Any) -> None:
+    """List the judges. With --json, print the signed list, which works as a --file."""
+    from coordq.consensus.diversity import diversity_warnings
+
+    judges = _judges(cli).list(**options)
+    cli.print(judges, _summary(judges), f"Signed by {judges.operator_key}")
+    if not cli.json:
+        print_table(_COLUMNS, _rows(judges.judges), empty="There are no judges.")
+        for warning in diversity_warnings(judges.active):
+            print_text(warning)
+
+
+def _rows(judges: Iterable[JudgeInfo]) -> Iterable[Row]:
+    for judge in judges:
+        state = "excluded" if judge.excluded else "admitted"
+        yield judge.name, state, judge.owner, judge.role, judge.model, judge.public_key
+
+
+@judges_command.command("exclude")
+@click.argument("evidence_file", type=click.File("rb"))
+@_change_options
+def judges_exclude(cli: GlobalOptions, *, evidence_file: IO[bytes], **options: Any) -> None:
+    """Exclude a judge on evidence that it signed contradicting votes."""
+    from coordq.consensus.byzantine.evidence import Evidence
+
+    evidence = Evidence.decode(_read(evidence_file))
+    judges = _judges(cli).exclude(evidence, **options)
+    cli.print(judges, f"Excluded {evidence.judge}. {_summary(judges)}")
+
+
+@judges_command.command("readmit")
+@click.argument("name")
+@_change_options
+def judges_readmit(cli: GlobalOptions, *, name: str, **options: Any) -> None:
+    """Reverse the exclusion of a judge."""
+    judges = _judges(cli).readmit(name, **options)
+    cli.print(judges, f"Readmitted {name}. {_summary(judges)}")
+
+
+@judges_command.command("remove")
+@click.argument("name")
+@_change_options
+def judges_remove(cli: GlobalOptions, *, name: str, **options: Any) -> None:
+    """Remove a judge that leaves the group."""
+    judges = _judges(cli).remove(name, **options)
+    cli.print(judges, f"Removed {name}. {_summary(judges)}")
+
+
+@judges_command.command("replace-key")
+@click.argument("name")
+@click.argument("public_key")
+@_change_options
+def judges_replace_key(cli: GlobalOptions, *, name: str, **options: Any) -> None:
+    """Give a judge a new public key."""
+    judges = _judges(cli).replace_key(name, **options)
+    cli.print(judges, f"Replaced the key of {name}. {_summary(judges)}")
+
+
+@judges_command.command("proof-of-work")
+@click.argument("public_key")
+@_read_options
+def judges_proof_of_work(cli: GlobalOptions, *, public_key: str, **options: Any) -> None:
+    """Compute the number that admission needs in a group with --work-bits."""
+    proof = _trusted_list(cli, **options).find_proof_of_work(public_key)
+    cli.print({"proof_of_work": proof}, str(proof))
+
+
+@judges_command.command("verify")
+@click.argument("document", type=click.File("rb"))
+@_read_options
+def judges_verify(cli: GlobalOptions, *, document: IO[bytes], **options: Any) -> None:
+    """Check a certificate or evidence against the list; offline with --file.
+
+    The exit code is 0 if it is valid, and 1 if it is not.
+    """
+    from coordq.consensus.byzantine.certificate import Certificate
+    from coordq.consensus.byzantine.evidence import Evidence
+    from coordq.json_fields import parse_object
+
+    data, judges = _read(document), _trusted_list(cli, **options)
+    if "judge" in parse_object(data):
+        evidence = Evidence.decode(data)
+        evidence.verify(judges)
+        cli.print(
+            {"valid": "evidence", "judge": evidence.judge},
+            f"Valid evidence: {evidence.judge} signed two votes that contradict each other.",
+        )
+    else:
+        certificate = Certificate.decode(data)
+        certificate.verify(judges)
+        _print_certificate(cli, certificate)
+
+
+def _print_certificate(cli: GlobalOptions, certificate: Certificate) -> None:
+    decision, value = certificate.decision, certificate.value
+    facts = {
+        "valid": "certificate",
+        "task": decision.task,
+        "request_id": decision.request_id,
+        "arguments_json": decision.arguments.decode(errors="replace"),
+        "value_json": None if value is None else value.decode(errors="replace"),
+        "signers": certificate.signers,
+        "warnings": decision.warnings,
+    }
+    cli.print(
+        facts,
+        f"Valid certificate, signed by {', '.join(certificate.signers)}.",
+        f"Request {decision.request_id}: {decision.task} {facts['arguments_json']}",
+        "The judges agree on no answer." if value is None else f"Value: {facts['value_json']}",
+        *decision.warnings,
+    )
+
+
+def _trusted_list(
+    cli: GlobalOptions, *, group: str, file: str | None, operator_key: str | None
+) -> JudgeList:
+    """Returns the list. A file may be of any namespace and group: outsiders use it too."""
+    from coordq.client.judge_files import read_judge_list
+
+    if operator_key is None:
+        operator_key = settings.get("OPERATOR_PUBLIC_KEY")
+    if path := file or settings.get("JUDGES_FILE"):
+        return read_judge_list(path, operator_key)
+    return _judges(cli).list(group, operator_key=operator_key)
+
+
+def _read(file: IO[bytes]) -> bytes:
+    from coordq.consensus.byzantine.encoding import DOCUMENT_BYTES_MAX
+
+    return file.read(DOCUMENT_BYTES_MAX + 1)
