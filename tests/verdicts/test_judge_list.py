@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import stat
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -55,6 +58,20 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("evidence").write_bytes(evidence.encode())
     Path("framed").write_bytes(replace(evidence, judge="j1").encode())
     Path("repeated").write_bytes(replace(evidence, second=evidence.first).encode())
+
+
+def test_the_examples_of_the_guide_run() -> None:
+    """As they are pasted."""
+    guide = (Path(coordq.__file__).parent / "consensus/byzantine/PROTOCOL.md").read_text()
+    shell, python = (guide.split(f"```{kind}\n")[1].split("```")[0] for kind in ("sh", "python"))
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    given = {f"{name}_bytes": Path(name).read_bytes() for name in ("list", "certificate")}
+
+    printed = subprocess.check_output(["sh", "-ec", shell], env=os.environ | {"PATH": path})
+    exec(python, {"coordq": coordq, "operator_public_key": OPERATOR.public_key, **given})  # noqa: S102 - our own page
+
+    assert b"4 admitted, 4 needed" in printed
+    assert b"All 4 agents have the role 'reviewer'" in printed
 
 
 def test_a_new_key_is_private() -> None:

@@ -240,8 +240,10 @@ def test_a_liar_cannot_fill_the_memory_with_views() -> None:
     tally = VoteTally(decision_of())
     for view in range(200):
         tally.receive(message(tally.decision, Phase.VIEW_CHANGE, 0, None, view))
+        tally.receive(message(tally.decision, Phase.REJECT, 0, b"1", view))
 
-    assert len(tally._slots) == VIEWS_AHEAD_MAX + 1
+    assert len(tally._slots) == 2 * (VIEWS_AHEAD_MAX + 1)
+    assert len(tally.dissent()) == 1
 
 
 def test_the_record_tells_dissent_from_faults() -> None:

@@ -1,1 +1,1 @@
-"""Verdicts of 3f+1 judges, of which f may lie. README.md describes the protocol."""
+"""Verdicts of 3f+1 judges, of which f may lie. PROTOCOL.md describes the protocol."""

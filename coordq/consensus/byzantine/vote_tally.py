@@ -152,7 +152,8 @@ class VoteTally:
         return None if value is None else digest_of(value)
 
     def _opinions(self) -> list[SignedVote]:
-        votes = (vote for slot in self._slots.values() for vote in slot.values())
+        reached = (slot for (_, view), slot in self._slots.items() if view <= self.honest_view)
+        votes = (vote for slot in reached for vote in slot.values())
         opinions = (vote for vote in votes if vote.phase not in (Phase.COMMIT, Phase.VIEW_CHANGE))
         return sorted(opinions, key=lambda vote: (vote.view, vote.phase, vote.judge))
 
