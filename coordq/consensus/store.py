@@ -7,8 +7,18 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, Protocol
 
 from coordq.consensus.register import Register, RegisterWrite
+from coordq.errors import PayloadTooLarge
 
 VALUE_BYTES_MAX: Final = 1024 * 1024
+
+
+def check_value_size(key: str, write: RegisterWrite) -> None:
+    """Raises PayloadTooLarge for a value of more than VALUE_BYTES_MAX."""
+    if write.value and len(write.value) > VALUE_BYTES_MAX:
+        raise PayloadTooLarge(
+            f"The value for {key!r} has {len(write.value)} bytes, and the limit is "
+            f"{VALUE_BYTES_MAX}. Store the data elsewhere, and write a reference."
+        )
 
 
 class WriteResult(NamedTuple):
@@ -65,7 +75,9 @@ class ConsensusStoreProtocol(Protocol):
         """Applies a write.
 
         Raises NoMajority only if this call certainly had no effect, else OutcomeUnknown. Then the
-        write may still take effect later; sending it again never applies it twice.
+        write may still take effect later; sending it again never applies it twice. Send it
+        through the same store object: after KEPT_WRITE_IDS later writes, only that one knows
+        that it may be no conflict.
         """
 
     async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Register | None:

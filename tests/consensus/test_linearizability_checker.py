@@ -111,7 +111,7 @@ def test_one_stale_read_is_found_in_a_long_history() -> None:
     """Neither length nor a hundred unknown outcomes make the search explode."""
     writes = [f"write {n} a{n} {n} {n + 3}" for n in range(2000)]
     lost = [f"write {n} b{n} {n} inf" for n in range(0, 2000, 20)]
-    history = parse(",".join([*writes, *lost, "read 1900 a1899 1904 1905"]))
+    history = parse(",".join([*writes, *lost, "read 1900 a1899 1904 1904.5"]))
 
     assert find_violation(history[:-1], NEW_REGISTER, register_step) is None
     assert find_violation(history, NEW_REGISTER, register_step) == history[-1]

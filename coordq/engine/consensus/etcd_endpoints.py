@@ -10,7 +10,12 @@ from typing import Final, TypeVar
 
 from coordq import clock
 from coordq.consensus.etcd_version import judge_etcd_version
-from coordq.engine.consensus.etcd_http import EtcdHTTP, EtcdJSON, EtcdRequestFailed
+from coordq.engine.consensus.etcd_http import (
+    IDLE_CONNECTIONS_MAX,
+    EtcdHTTP,
+    EtcdJSON,
+    EtcdRequestFailed,
+)
 from coordq.engine.consensus.store_url import StoreURL, parse_address
 from coordq.errors import InvalidURL, NoMajority, StoreAccessDenied, UnsafeServer
 
@@ -43,7 +48,9 @@ class EtcdEndpoints:
         """Follows four times the measured round trip, and grows while requests time out."""
         self._url_checked = False
         self._refresh_at = 0.0
-        self._login_lock = asyncio.Lock()
+        self._login_lock, self._url_lock = asyncio.Lock(), asyncio.Lock()
+        self._attempt_slots = asyncio.Semaphore(IDLE_CONNECTIONS_MAX)
+        """Without a limit, a burst of calls would time out and be repeated."""
 
     async def run(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
         """Calls `attempt(address)` until it succeeds. Raises NoMajority after `timeout_s`."""
@@ -52,8 +59,9 @@ class EtcdEndpoints:
         while (left_s := deadline - clock.monotonic()) > 0:
             address = self.current
             try:
-                async with asyncio.timeout(left_s):
-                    await self._check_url(left_s / 2)
+                async with asyncio.timeout(left_s), self._attempt_slots:
+                    async with self._url_lock:
+                        await self._check_url(left_s / 2)
                     address = self.current
                     await self._refresh(address)
                     return await attempt(address)
@@ -131,7 +139,7 @@ class EtcdEndpoints:
             self._set_timeout(max(self.request_timeout_s, 1.25 * timeout_s))
             raise EtcdRequestFailed(NO_ANSWER) from None
         if path == "/v3/kv/txn":  # the others do not wait for a majority
-            self._set_timeout(0.9 * self.request_timeout_s + 0.1 * 4 * (clock.monotonic() - began))
+            self._set_timeout(0.8 * self.request_timeout_s + 0.2 * 4 * (clock.monotonic() - began))
         if body is not None:
             self.check_cluster(reply)
         return reply

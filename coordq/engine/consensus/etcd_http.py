@@ -83,9 +83,15 @@ class EtcdHTTP:
             headers["Authorization"] = self.token
         method, url = "GET" if body is None else "POST", f"{self.scheme}://{address}{path}"
         transport = self._idle.pop() if self._idle else httpx.AsyncHTTPTransport(verify=self._tls)
-        reusable = False
+        reusable, sockets = False, []
+
+        async def trace(event: str, facts: dict[str, Any]) -> None:
+            if event == "connection.connect_tcp.complete":
+                sockets.append(facts["return_value"])
+
         try:
             request = httpx.Request(method, url, json=body, headers=headers)
+            request.extensions["trace"] = trace
             response = await transport.handle_async_request(request)
             yield response
             reusable = response.is_closed and len(self._idle) < IDLE_CONNECTIONS_MAX
@@ -96,7 +102,9 @@ class EtcdHTTP:
             if reusable and not self._closed:
                 self._idle.append(transport)
             else:
-                await transport.aclose()
+                # httpx leaves the socket of a cancelled TLS handshake open
+                for opened in (transport, *sockets):
+                    await opened.aclose()
 
     async def close(self) -> None:
         """Closes the idle connections now, and the others when their requests end."""

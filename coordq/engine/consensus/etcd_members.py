@@ -25,6 +25,8 @@ from coordq.errors import (
     OutcomeUnknown,
     Refused,
     StoreAccessDenied,
+    StoreFull,
+    UnsafeServer,
 )
 
 T = TypeVar("T")
@@ -78,7 +80,9 @@ class EtcdMembers:
         voters = []
         for address, member in sorted(listed, key=lambda pair: list(found).index(pair[0])):
             voter = replace(found[address], id=f"{int(member['ID']):x}")
-            voters.append(replace(voter, state="catching-up") if member.get("isLearner") else voter)
+            if member.get("isLearner"):
+                voter = replace(voter, state="catching-up", problem="")
+            voters.append(voter)
         voters = voters or list(found.values())
         voting = [one.address for one in voters if one.state != "catching-up"]
         voters += [
@@ -104,19 +108,24 @@ class EtcdMembers:
                 took_ms = 1000 * (clock.monotonic() - began)
                 voter = replace(voter, version=reply.get("etcdserver", ""), round_trip_ms=took_ms)
                 views.append((False, await _until_answered(endpoints.list_members, address)))
-                is_leader = await _until_answered(self._is_leader, address)
-                voter = replace(voter, state="voting", is_leader=is_leader)
+                is_leader, problem = await _until_answered(self._own_status, address)
+                voter = replace(voter, state="voting", is_leader=is_leader, problem=problem)
                 views.append((True, await _until_answered(self._fresh_members, address)))
+        except (StoreFull, UnsafeServer) as error:
+            return replace(voter, problem=error.message)
         except (EtcdRequestFailed, TimeoutError) as failure:
-            if str(failure) == OTHER_CLUSTER:
-                return replace(voter, state="wrong-identity")
+            state = "wrong-identity" if str(failure) == OTHER_CLUSTER else voter.state
+            return replace(voter, state=state, problem=f"{address}: {str(failure) or NO_ANSWER}.")
         return voter
 
-    async def _is_leader(self, address: str) -> bool:
+    async def _own_status(self, address: str) -> tuple[bool, str]:
+        """Returns whether a member leads, and its alarms."""
         with suppress(StoreAccessDenied):  # some versions tell only root
             reply = await self._endpoints.call(address, "/v3/maintenance/status", {})
-            return bool(reply.get("leader") == reply["header"]["member_id"])
-        return False
+            alarms = ", ".join(text.strip() for text in reply.get("errors", []) if "alarm" in text)
+            problem = alarms and f"etcd takes no writes: {alarms}. See `etcdctl alarm list`."
+            return reply.get("leader") == reply["header"]["member_id"], problem
+        return False, ""
 
     async def _fresh_members(self, address: str) -> list[EtcdJSON]:
         await self._barrier(address)

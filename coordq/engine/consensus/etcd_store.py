@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from coordq import clock
 from coordq.consensus.register import KEPT_WRITE_IDS, Register, RegisterWrite
-from coordq.consensus.store import ConsensusStatus, WriteResult
+from coordq.consensus.store import ConsensusStatus, WriteResult, check_value_size
 from coordq.engine.consensus.etcd_endpoints import RETRY_PAUSE_S, EtcdEndpoints
 from coordq.engine.consensus.etcd_http import EtcdJSON, EtcdRequestFailed, parse_reply
 from coordq.engine.consensus.etcd_members import EtcdMembers
@@ -82,6 +82,7 @@ class EtcdStore:
     async def compare_and_set(
         self, key: str, write: RegisterWrite, *, timeout_s: float
     ) -> WriteResult:
+        check_value_size(key, write)
         sent: list[str] = []
         name = key, write.id
         repeated = name in self._unconfirmed

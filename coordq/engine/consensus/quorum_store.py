@@ -12,7 +12,12 @@ from coordq.clock import monotonic
 from coordq.consensus import caspaxos
 from coordq.consensus.caspaxos import AcceptorState
 from coordq.consensus.register import Register, RegisterWrite
-from coordq.consensus.store import VALUE_BYTES_MAX, ConsensusStatus, VoterStatus, WriteResult
+from coordq.consensus.store import (
+    ConsensusStatus,
+    VoterStatus,
+    WriteResult,
+    check_value_size,
+)
 from coordq.consensus.voter_configuration import Voter, VoterConfiguration, majority
 from coordq.engine.consensus import voter_keys
 from coordq.engine.consensus.proposer import Proposer, read_acceptor_state
@@ -21,7 +26,7 @@ from coordq.engine.consensus.voter_changes import VoterChange
 from coordq.engine.consensus.voter_connection import SILENCE_MAX_S, wait_for_event
 from coordq.engine.consensus.voter_group import WRONG_IDENTITY, VoterGroup, VoterIdentity
 from coordq.engine.consensus.voter_round import VoterRound
-from coordq.errors import CoordqError, NoMajority, PayloadTooLarge, StoreAccessDenied, UnsafeServer
+from coordq.errors import CoordqError, NoMajority, StoreAccessDenied, UnsafeServer
 
 WATCH_POLL_S: Final = 0.5
 """Voters publish commits. A watcher also reads this often, as a writer may die before that."""
@@ -62,11 +67,7 @@ class QuorumStore:
     async def compare_and_set(
         self, key: str, write: RegisterWrite, *, timeout_s: float
     ) -> WriteResult:
-        if write.value and len(write.value) > VALUE_BYTES_MAX:
-            raise PayloadTooLarge(
-                f"The value for {key!r} has {len(write.value)} bytes, and the limit is "
-                f"{VALUE_BYTES_MAX}. Store the data elsewhere, and write a reference."
-            )
+        check_value_size(key, write)
         name = voter_keys.register_name(key)
         return await self._proposer.compare_and_set(name, write, monotonic() + timeout_s)
 

@@ -109,7 +109,9 @@ class EtcdCluster:
         ]
         self.restart(index)
 
-    def call(self, index: int, path: str, body: object, *, timeout_s: float = 30) -> dict[str, Any]:
+    def call(
+        self, index: int, path: str, body: object, *, token: str = "", timeout_s: float = 30
+    ) -> dict[str, Any]:
         """Sends a request to a member, past its proxy; returns {} if it does not answer."""
         port = self._ports[index][-2]
         connection = (
@@ -119,7 +121,8 @@ class EtcdCluster:
         )
         try:
             with closing(connection):
-                connection.request("POST", f"/v3/{path}", json.dumps(body))
+                headers = {"Authorization": token} if token else {}
+                connection.request("POST", f"/v3/{path}", json.dumps(body), headers)
                 return dict(json.loads(connection.getresponse().read()))
         except (OSError, ValueError, http.client.HTTPException):
             return {}

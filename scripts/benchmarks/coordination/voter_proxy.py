@@ -42,7 +42,7 @@ class VoterProxy:
         """Set it to a list to record what clients send."""
         self._port, self._target = port, target
         self._cuts: set[bytes] = set()
-        self._lose_match, self._lose_left = b"", 0
+        self._lose_match, self._lose_left, self._then_any = b"", 0, False
         self._links: dict[_ProxiedLink, threading.Thread] = {}
         self._closed = False
         self._changed = threading.Condition()
@@ -60,10 +60,13 @@ class VoterProxy:
             self._cuts.discard(sender)
             self._changed.notify_all()
 
-    def lose_replies(self, match: bytes = b"", *, times: int = 1) -> None:
-        """Breaks the link instead of passing on the reply, for the next requests with `match`."""
+    def lose_replies(self, match: bytes = b"", *, times: int = 1, then_any: bool = False) -> None:
+        """Breaks the link instead of passing on the reply, for the next requests with `match`.
+
+        then_any: only the first request needs to match.
+        """
         with self._changed:
-            self._lose_match, self._lose_left = match, times
+            self._lose_match, self._lose_left, self._then_any = match, times, then_any
 
     def _accept(self) -> None:
         while not self._closed:
@@ -92,6 +95,7 @@ class VoterProxy:
                         self.requests.append(data)
                     if self._lose_left and self._lose_match in data:
                         self._lose_left -= 1
+                        self._lose_match = b"" if self._then_any else self._lose_match
                         link.loses_reply = True
                 self._wait_while_cut(link)
                 link.server.sendall(data)
