@@ -1,30 +1,35 @@
-"""Recommends a consensus strategy for a fleet, with its sizes and reasons.
+"""Recommends a consensus strategy for a fleet, with its sizes, reasons and commands.
 
 The first matching row decides:
 
     rule                  agents  faults     consistency  strategy
-    byzantine             4-31    byzantine  any          byzantine: 3f+1 replicas vote
-    byzantine-committee   32-     byzantine  any          hybrid: such a group, gossip for the rest
-    eventual              2-      crash      eventual     gossip
-    mixed                 3-      crash      mixed        hybrid: raft decides, gossip spreads
+    byzantine             4-31    byzantine  any          byzantine: 3f+1 judges vote
+    byzantine-committee   32-     byzantine  any          hybrid: such judges, gossip for the rest
+    two-agents            1-2     crash      any          none, unless failed voters are tolerated
+    one-machine, fixed-sequence, static-group             the same
+    eventual              3-      crash      eventual     gossip
+    mixed                 3-      crash      mixed        hybrid: voters decide, gossip spreads
     independent-groups    6-      crash      strong       hierarchical, if groups may decide alone
-    small                 3-7     crash      strong       raft, each agent a voter or an observer
-    medium                8-30    crash      strong       raft among 3 to 7, the others observe
-    large                 31-211  crash      strong       hybrid: raft among 3 to 7, and gossip
-    very-large            212-    crash      strong       hierarchical: groups, and their leaders
+    small                 3-7     crash      strong       raft: 3 to 7 voters
+    medium                8-30    crash      strong       raft: 5 voters
+    large                 31-211  crash      strong       hybrid: 5 voters, and gossip
+    very-large            212-    crash      strong       hierarchical: groups, and a top group
 
-The limits are those of the field, and partly our choice. Beyond 7 voters each decision waits for
-more disks, and tolerating more faults is not worth it. Beyond 30 agents a leader has too many to
-notify, and gossip does it. Beyond 31 replicas a Byzantine decision takes some two thousand
-messages.
+`raft` stands for both consensus stores: etcd, and coordq's voters, which give the same guarantee by
+CASPaxos. A voter is a server; agents are its clients.
+
+The limits are rules of thumb. Beyond 7 voters each decision waits for more disks, and tolerating
+more faults is not worth it. Beyond 30 agents gossip relieves the voters of notifying each one.
+Beyond 31 judges a verdict takes some two thousand messages.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from math import ceil, log
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
+from coordq.fleet import consensus_setup
 from coordq.fleet.consensus_requirements import (
     BYZANTINE_MAX,
     VOTERS_MAX,
@@ -34,7 +39,7 @@ from coordq.fleet.consensus_requirements import (
 )
 from coordq.json_fields import JSONFields
 
-STRATEGIES: Final = ("raft", "gossip", "byzantine", "hierarchical", "hybrid")
+STRATEGIES: Final = ("raft", "gossip", "byzantine", "hierarchical", "hybrid", "none")
 
 VOTERS_DEFAULT: Final = 5
 """The default: one may be down for an upgrade while another one crashes. Fewer if there are fewer
@@ -46,48 +51,49 @@ GROUP_SIZE: Final = 16
 leaders."""
 FANOUT: Final = 3
 """How many others an agent notifies in each round of gossip."""
-TODAY: Final = (
-    "This version of coordq has no consensus among agents yet: one supervisor leads by a lease in "
-    "Redis, fenced by epochs. `coordq doctor` says what that means."
-)
+_NONE_NEEDED: Final = {
+    "two-agents": "one or two agents coordinate through the queue and its messages",
+    "one-machine": "on one machine the one Redis orders all decisions; voters would fail with it",
+    "fixed-sequence": "a fixed sequence of steps leaves nothing to decide: submit it as a flow",
+    "static-group": "members and roles that never change need no election: use a fleet file",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class ConsensusAdvice(JSONFields):
-    """A strategy with its sizes."""
-
-    JSON_PROPERTIES = ("today",)
-    today: ClassVar[str] = TODAY
+    """A strategy with its sizes, and the commands that set it up."""
 
     strategy: str
-    """raft, gossip, byzantine, hierarchical or hybrid."""
+    """raft, gossip, byzantine, hierarchical, hybrid, or none if none is needed."""
     rule: str
     """The row of the table that decided."""
     agents: int
     faults: str
     consistency: str
     voters: int
-    """Agents that decide together; of a hierarchy those of the top group; 0: none have to."""
+    """Servers, or judges, that decide together; of a hierarchy those of the top group."""
     quorum: int
     """How many voters must agree; 0: none."""
     tolerates: int
     """How many voters may fail at once, as `faults` says."""
     observers: int
-    """Agents that learn of decisions and do not vote."""
+    """Agents that learn of decisions and do not vote: all but the judges."""
     groups: int
     """1 unless the strategy makes groups."""
     group_size: int
     """The size of the largest group."""
     group_voters: int
-    """Voters inside each group; 0 without groups."""
+    """Voters that decide for a group, shared or its own; 0 without groups."""
     messages: int
-    """Messages per decision; with gossip, until a message has reached all."""
+    """Estimated messages per decision; with gossip, until a message has reached all."""
     rounds: int
     """One-way trips until the voters know a decision; with gossip, until all agents have a
     message."""
     reasons: tuple[str, ...]
     limitations: tuple[str, ...]
     """What the strategy does not guarantee."""
+    setup: tuple[str, ...]
+    """Shell commands that set it up, with example names; lines with # say where to run them."""
 
 
 def advise_consensus(
@@ -98,6 +104,9 @@ def advise_consensus(
     tolerate: int | None = None,
     on_partition: str | None = None,
     independent: bool = False,
+    one_machine: bool = False,
+    fixed_sequence: bool = False,
+    static_group: bool = False,
 ) -> ConsensusAdvice:
     """Recommend a consensus strategy for a number of agents.
 
@@ -105,19 +114,26 @@ def advise_consensus(
     of decisions; eventual, they converge; mixed, decisions are strong and other messages eventual.
     tolerate: how many voters may fail at once; None: as many as the size allows. on_partition: what
     matters more during a network partition, consistent or available. independent: whether groups of
-    agents may decide their own matters.
+    agents may decide their own matters. one_machine: all agents run on one. fixed_sequence: they
+    work in an order that is known beforehand. static_group: members and roles never change. With
+    one of these three, or up to two agents, no strategy is needed, unless agents may lie or
+    `tolerate` asks for voters.
 
     Raises UnsatisfiableRequirements where no strategy fits, with what would be `possible`, and
     InvalidOption.
     """
-    needs = ConsensusRequirements(agents, faults, consistency, tolerate, on_partition, independent)
+    flags = (independent, one_machine, fixed_sequence, static_group)
+    needs = ConsensusRequirements(agents, faults, consistency, tolerate, on_partition, *flags)
     check_requirements(needs)
     if faults == "byzantine":
         return _byzantine(needs)
+    simple = (agents < VOTERS_MIN, one_machine, fixed_sequence, static_group)
+    if any(simple) and (not tolerate or consistency == "eventual"):
+        return _none(needs, list(_NONE_NEEDED)[simple.index(True)])
     if consistency == "eventual":
         return _gossip(needs)
     if consistency == "mixed":
-        return _hybrid(needs, "mixed", "a few agents decide, all other messages spread by gossip")
+        return _hybrid(needs, "mixed", "a few voters decide, all other messages spread by gossip")
     return _strong(needs)
 
 
@@ -132,7 +148,7 @@ def _strong(needs: ConsensusRequirements) -> ConsensusAdvice:
     if needs.agents < HIERARCHY_MIN:
         reasons = f"beyond {SINGLE_LEADER_MAX} agents a single leader has too many to notify"
         return _hybrid(needs, "large", reasons)
-    reasons = f"beyond {HIERARCHY_MIN - 1} agents one group spends most of its time on coordination"
+    reasons = f"beyond {HIERARCHY_MIN - 1} agents too many would compete for the same registers"
     return _hierarchical(needs, "very-large", reasons)
 
 
@@ -145,19 +161,20 @@ def _voters_needed(needs: ConsensusRequirements) -> int:
 
 
 def voter_count(agents: int, tolerate: int | None) -> int:
-    """How many agents vote in a majority decision: odd, 3 to 7, by default 5.
+    """How many servers vote in a majority decision: odd, 3 to 7, by default 5.
 
-    An even number would wait for one more vote, and tolerate no more crashes.
+    An even number would wait for one more vote, and tolerate no more crashes. Up to 7 agents get
+    a voter on the machine of each.
     """
-    wanted = VOTERS_DEFAULT if tolerate is None else max(VOTERS_MIN, 2 * tolerate + 1)
-    there = agents if agents % 2 else agents - 1
-    if tolerate is None and agents <= VOTERS_MAX:
-        wanted = there
-    return max(1, min(wanted, there, VOTERS_MAX))
+    if tolerate is not None:
+        return max(VOTERS_MIN, 2 * tolerate + 1)
+    if agents > VOTERS_MAX:
+        return VOTERS_DEFAULT
+    return max(VOTERS_MIN, agents if agents % 2 else agents - 1)
 
 
 def replica_count(agents: int, tolerate: int | None) -> int:
-    """How many replicas vote although some may lie: 3f+1."""
+    """How many judges vote although some may lie: 3f+1."""
     most = (min(agents, BYZANTINE_MAX) - 1) // 3
     usual = most if agents <= BYZANTINE_MAX else 3
     faulty = usual if tolerate is None else max(1, tolerate)
@@ -181,15 +198,15 @@ def _advice(
         "group_size": needs.agents,
         "group_voters": 0,
     }
-    sizes.setdefault("observers", needs.agents - sizes.get("voters", needs.agents))
+    sizes.setdefault("observers", needs.agents)
     return ConsensusAdvice(
         strategy, rule, needs.agents, needs.faults, needs.consistency, **usual | sizes
     )
 
 
-def _majority(needs: ConsensusRequirements) -> dict[str, Any]:
+def _majority(needs: ConsensusRequirements, *, group_size: int = 0) -> dict[str, Any]:
     """The sizes of a group that decides by majority."""
-    voters = voter_count(needs.agents, needs.tolerate)
+    voters = voter_count(group_size or needs.agents, needs.tolerate)
     return {
         "voters": voters,
         "quorum": voters // 2 + 1,
@@ -199,30 +216,48 @@ def _majority(needs: ConsensusRequirements) -> dict[str, Any]:
     }
 
 
-_PARTITIONED: Final = "A side of a partition without a majority can read, but not decide."
-_CRASHES_ONLY: Final = (
-    "An agent that lies, or whose disk forgets, can break it: it tolerates crashes only."
+_PARTITIONED: Final = (
+    "A side of a partition without a majority of the voters cannot decide, and reads old values."
 )
+_CRASHES_ONLY: Final = (
+    "An agent that lies, or a voter restored from a backup, breaks it: it tolerates crashes only."
+)
+_TASKS_STAY: Final = "Tasks and messages stay in Redis, and are as durable as Redis keeps them."
+
+
+def _none(needs: ConsensusRequirements, rule: str) -> ConsensusAdvice:
+    return _advice(
+        needs,
+        "none",
+        rule,
+        observers=0,
+        messages=0,
+        rounds=0,
+        reasons=(_NONE_NEEDED[rule],),
+        limitations=(
+            "Nothing is decided while Redis is down, and a failover of Redis can lose the latest "
+            "decisions. If that matters, ask again with tolerate 1.",
+            "An agent that lies is not detected.",
+        ),
+        setup=consensus_setup.queue_only(),
+    )
 
 
 def _raft(needs: ConsensusRequirements) -> ConsensusAdvice:
     sizes = _majority(needs)
-    few = needs.agents <= VOTERS_MAX
-    observers = needs.agents - sizes["voters"]
-    reasons = [
-        "agents may crash but do not lie, and all see one order of decisions",
-        f"a majority of {sizes['voters']} voters decides, of which {sizes['tolerates']} may stop",
-    ]
-    if observers:
-        even = "an even voter would add no tolerance" if few else "more voters would add delay"
-        reasons.append(f"{observers} observe, since {even}")
     return _advice(
         needs,
         "raft",
-        "small" if few else "medium",
+        "small" if needs.agents <= VOTERS_MAX else "medium",
         **sizes,
-        reasons=tuple(reasons),
-        limitations=(_CRASHES_ONLY, _PARTITIONED, "Decisions of all agents go through one leader."),
+        reasons=(
+            "agents may crash but do not lie, and all see one order of decisions",
+            f"a majority of {sizes['voters']} voters decides; {sizes['tolerates']} may stop",
+            "voters are small servers, 3 to 7 whatever the size of the fleet: etcd (Raft), or "
+            "coordq's own (CASPaxos)",
+        ),
+        limitations=(_CRASHES_ONLY, _PARTITIONED, _TASKS_STAY),
+        setup=consensus_setup.store(sizes["voters"]) + consensus_setup.fleet(),
     )
 
 
@@ -230,7 +265,7 @@ def _gossip(needs: ConsensusRequirements) -> ConsensusAdvice:
     messages, rounds = gossip_cost(needs.agents)
     reasons = [f"agents only have to converge: each notifies {FANOUT} others in each round"]
     if VOTERS_MIN <= needs.agents <= SINGLE_LEADER_MAX:
-        reasons.append("at this size strong consistency would cost little: raft among 3 to 7")
+        reasons.append(f"gossip pays from about {SINGLE_LEADER_MAX} agents; for fewer, the bus does")
     return _advice(
         needs,
         "gossip",
@@ -245,6 +280,7 @@ def _gossip(needs: ConsensusRequirements) -> ConsensusAdvice:
             "How soon all agents are reached is likely, not certain; it has to be measured.",
             "False messages spread as well.",
         ),
+        setup=consensus_setup.fleet(gossip=True),
     )
 
 
@@ -252,16 +288,16 @@ def _byzantine(needs: ConsensusRequirements) -> ConsensusAdvice:
     replicas = replica_count(needs.agents, needs.tolerate)
     faulty = (replicas - 1) // 3
     wide = needs.agents > BYZANTINE_MAX
-    reasons = [f"agents may lie: {replicas} replicas outvote {faulty}, by 3f+1, with signed votes"]
+    reasons = [f"agents may lie: {replicas} judges outvote {faulty}, by 3f+1, with signed votes"]
     limitations = [
-        f"More than {faulty} liars among the replicas, or stolen keys, break it.",
+        f"More than {faulty} liars among the judges, or stolen keys, break it.",
         "It goes on only while messages arrive in time; it stays right when they do not.",
         "It does not make answers right: agents that are wrong in the same way agree.",
     ]
     if wide:
         reasons.append(
-            f"beyond {BYZANTINE_MAX} agents all votes would be too many: the others receive signed "
-            "decisions by gossip"
+            f"beyond {BYZANTINE_MAX} agents all votes would be too many: the others hear of a "
+            "verdict by gossip, and check its certificate"
         )
         limitations.append("Agents outside the group have no vote.")
     if needs.consistency == "eventual":
@@ -271,12 +307,14 @@ def _byzantine(needs: ConsensusRequirements) -> ConsensusAdvice:
         "hybrid" if wide else "byzantine",
         "byzantine-committee" if wide else "byzantine",
         voters=replicas,
+        observers=needs.agents - replicas,
         quorum=2 * faulty + 1,
         tolerates=faulty,
         messages=2 * replicas * (replicas - 1),
         rounds=3,
         reasons=tuple(reasons),
         limitations=tuple(limitations),
+        setup=consensus_setup.judges(faulty) + (consensus_setup.fleet(gossip=True) if wide else ()),
     )
 
 
@@ -290,50 +328,45 @@ def _hybrid(needs: ConsensusRequirements, rule: str, reason: str) -> ConsensusAd
         **sizes,
         reasons=(
             reason,
-            f"{sizes['voters']} voters decide by raft, of which {sizes['tolerates']} may stop",
-            f"the others learn of members and decisions by gossip, in about {rounds} rounds",
+            f"{sizes['voters']} voters decide by majority, of which {sizes['tolerates']} may stop",
+            f"agents learn of members, and of decisions that you broadcast, in about {rounds} rounds",
         ),
         limitations=(
             _CRASHES_ONLY,
             _PARTITIONED,
-            "An agent without a vote may act on an outdated decision: it has to send its epoch.",
+            "An agent may act on an outdated decision that it heard: it has to send its epoch.",
+            _TASKS_STAY,
         ),
+        setup=consensus_setup.store(sizes["voters"]) + consensus_setup.fleet(gossip=True),
     )
 
 
 def _hierarchical(needs: ConsensusRequirements, rule: str, reason: str) -> ConsensusAdvice:
     groups = max(2, ceil(needs.agents / GROUP_SIZE))
     size = ceil(needs.agents / groups)
-    smallest = needs.agents // groups
-    inside = voter_count(smallest, needs.tolerate)
-    top = voter_count(groups, needs.tolerate)
-    deciding = inside if rule == "independent-groups" else top
-    above = (
-        f"{top} of the {groups:,} group leaders decide by raft what concerns all"
-        if top >= VOTERS_MIN
-        else "two group leaders have no majority without each other, so they use gossip"
-    )
+    sizes = _majority(needs, group_size=needs.agents // groups)
+    voters = sizes["voters"]
     return _advice(
         needs,
         "hierarchical",
         rule,
-        voters=deciding,
-        quorum=deciding // 2 + 1,
-        tolerates=(deciding - 1) // 2,
-        observers=needs.agents - inside * groups,
+        **sizes,
         groups=groups,
         group_size=size,
-        group_voters=inside,
-        messages=2 * (deciding - 1),
-        rounds=2,
+        group_voters=voters,
         reasons=(
             reason,
-            f"{groups:,} groups of up to {size} decide by raft among {inside} of their own",
-            above,
+            f"{groups:,} groups of up to {size} have their own leaders, registers and logs",
+            f"a top group on {voters} voters decides what concerns all",
+            "groups share these voters; one that must go on without them gets its own",
         ),
         limitations=(
             _CRASHES_ONLY,
             "No order between decisions of different groups, unless the top group made it.",
-            f"A group that has lost more than {(inside - 1) // 2} of its voters decides nothing.",
+            f"A group that has lost more than {sizes['tolerates']} of its voters decides nothing.",
+            _TASKS_STAY,
         ),
+        setup=consensus_setup.store(voters)
+        + consensus_setup.groups(voters)
+        + consensus_setup.fleet(gossip=needs.agents > SINGLE_LEADER_MAX),
     )

@@ -17,6 +17,7 @@ VOTERS_MIN: Final = 3
 VOTERS_MAX: Final = 7
 BYZANTINE_MIN: Final = 4
 BYZANTINE_MAX: Final = 31
+_FLAGS: Final = ("independent", "one_machine", "fixed_sequence", "static_group")
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,9 @@ class ConsensusRequirements:
     tolerate: int | None
     on_partition: str | None
     independent: bool
+    one_machine: bool = False
+    fixed_sequence: bool = False
+    static_group: bool = False
 
 
 def check_requirements(needs: ConsensusRequirements) -> None:
@@ -45,21 +49,15 @@ def _check_values(needs: ConsensusRequirements) -> None:
         ("faults", needs.faults, FAULTS),
         ("consistency", needs.consistency, CONSISTENCIES),
         ("on_partition", needs.on_partition, (None, *ON_PARTITION)),
-        ("independent", needs.independent, (True, False)),
+        *((flag, getattr(needs, flag), (True, False)) for flag in _FLAGS),
     ):
-        if value not in known or (option == "independent" and not isinstance(value, bool)):
+        if value not in known or (option in _FLAGS and not isinstance(value, bool)):
             text = ", ".join(str(one) for one in known if one is not None)
             raise InvalidOption(f"{option}={value!r}: use one of {text}.", option=option)
 
 
 def _check_feasible(needs: ConsensusRequirements) -> None:
     """Raise UnsatisfiableRequirements where no strategy fits."""
-    if needs.agents == 1:
-        raise _unsatisfiable(
-            "One agent agrees with itself: there is nothing to coordinate.",
-            "2 agents or more with consistency eventual",
-            f"{VOTERS_MIN} agents or more with consistency strong",
-        )
     if needs.on_partition == "available" and needs.consistency != "eventual":
         raise _unsatisfiable(
             f"Nothing is both {needs.consistency} and available on every side of a network "
@@ -100,7 +98,7 @@ def _check_byzantine(needs: ConsensusRequirements) -> None:
         )
     if needs.tolerate is not None and needs.tolerate > most:
         needed = 3 * needs.tolerate + 1
-        bound = f", and beyond {BYZANTINE_MAX} replicas a decision takes thousands of messages"
+        bound = f", and beyond {BYZANTINE_MAX} judges a decision takes thousands of messages"
         raise _unsatisfiable(
             f"To tolerate {needs.tolerate} liars takes {needed:,} agents"
             f"{bound if needed > BYZANTINE_MAX else f', not {needs.agents}'}.",
@@ -110,26 +108,19 @@ def _check_byzantine(needs: ConsensusRequirements) -> None:
 
 
 def _check_crash(needs: ConsensusRequirements) -> None:
-    if needs.agents < VOTERS_MIN:
+    if needs.tolerate and needs.one_machine:
         raise _unsatisfiable(
-            f"A majority of {needs.agents} agents is both of them: when one stops, nothing can be "
-            "decided.",
-            f"{VOTERS_MIN} agents, of which one may stop",
-            f"consistency eventual with {needs.agents} agents",
+            "Voters on one machine fail together.",
+            "tolerate 0 on one machine",
+            f"{VOTERS_MIN} machines, of which one may stop",
         )
-    most = (min(needs.agents, VOTERS_MAX) - 1) // 2
+    most = (VOTERS_MAX - 1) // 2
     if needs.tolerate is not None and needs.tolerate > most:
-        needed = 2 * needs.tolerate + 1
-        ways = [f"tolerate {most} with {needs.agents:,} agents"]
-        if needed <= VOTERS_MAX:
-            ways.append(f"{needed} agents")
-        else:
-            ways.append(f"consistency eventual with {needs.agents:,} agents")
-        bound = f"; beyond {VOTERS_MAX} each decision waits for more disks than it is worth"
         raise _unsatisfiable(
-            f"To tolerate {needs.tolerate} crashes takes {needed:,} voters"
-            f"{bound if needed > VOTERS_MAX else f', not {needs.agents}'}.",
-            *ways,
+            f"To tolerate {needs.tolerate} crashes takes {2 * needs.tolerate + 1:,} voters; beyond "
+            f"{VOTERS_MAX} each decision waits for more disks than it is worth.",
+            f"tolerate {most} with {VOTERS_MAX} voters",
+            f"consistency eventual with {needs.agents:,} agents",
         )
 
 

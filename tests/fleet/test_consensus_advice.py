@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidOption, UnsatisfiableRequirements
-from coordq.fleet.consensus_advice import STRATEGIES, TODAY, advise_consensus
+from coordq.fleet.consensus_advice import STRATEGIES, advise_consensus
 from coordq.fleet.consensus_requirements import CONSISTENCIES, FAULTS, ON_PARTITION, VOTERS_MAX
 
 
@@ -32,7 +32,18 @@ from coordq.fleet.consensus_requirements import CONSISTENCIES, FAULTS, ON_PARTIT
         ({"agents": 100, "independent": True}, "hierarchical", "independent-groups", (5, 3, 2)),
         ({"agents": 6, "independent": True}, "hierarchical", "independent-groups", (3, 2, 1)),
         ({"agents": 5, "independent": True}, "raft", "small", (5, 3, 2)),
-        ({"agents": 2, "consistency": "eventual"}, "gossip", "eventual", (0, 0, 1)),
+        ({"agents": 1}, "none", "two-agents", (0, 0, 0)),
+        ({"agents": 2}, "none", "two-agents", (0, 0, 0)),
+        ({"agents": 2, "consistency": "mixed"}, "none", "two-agents", (0, 0, 0)),
+        ({"agents": 2, "consistency": "eventual"}, "none", "two-agents", (0, 0, 0)),
+        ({"agents": 50, "one_machine": True}, "none", "one-machine", (0, 0, 0)),
+        ({"agents": 50, "fixed_sequence": True}, "none", "fixed-sequence", (0, 0, 0)),
+        ({"agents": 50, "static_group": True}, "none", "static-group", (0, 0, 0)),
+        ({"agents": 4, "static_group": True, "faults": "byzantine"},
+         "byzantine", "byzantine", (4, 3, 1)),
+        ({"agents": 2, "tolerate": 1}, "raft", "small", (3, 2, 1)),
+        ({"agents": 3, "tolerate": 2}, "raft", "small", (5, 3, 2)),
+        ({"agents": 3, "consistency": "eventual"}, "gossip", "eventual", (0, 0, 2)),
         ({"agents": 1000, "consistency": "eventual"}, "gossip", "eventual", (0, 0, 999)),
         ({"agents": 50, "consistency": "eventual", "on_partition": "available"},
          "gossip", "eventual", (0, 0, 49)),
@@ -60,9 +71,6 @@ def test_the_table_decides(
 @pytest.mark.parametrize(
     ("needs", "says", "possible"),
     [
-        ({"agents": 1}, "nothing to coordinate", "2 agents"),
-        ({"agents": 2}, "both of them", "3 agents, of which one may stop"),
-        ({"agents": 2, "consistency": "mixed"}, "both of them", "eventual with 2"),
         ({"agents": 3, "faults": "byzantine"}, r"3f\+1", "4 agents, of which one may lie"),
         ({"agents": 3, "faults": "byzantine"}, r"3f\+1", "faults crash with 3 agents"),
         ({"agents": 2, "faults": "byzantine"}, r"3f\+1", "4 agents"),
@@ -73,7 +81,7 @@ def test_the_table_decides(
         ({"agents": 9, "on_partition": "available"}, "partition", "only the side with a majority"),
         ({"agents": 9, "consistency": "mixed", "on_partition": "available"}, "partition",
          "consistency eventual"),
-        ({"agents": 3, "tolerate": 2}, "takes 5 voters, not 3", "tolerate 1"),
+        ({"agents": 3, "tolerate": 1, "one_machine": True}, "fail together", "3 machines"),
         ({"agents": 100, "tolerate": 4}, "takes 9 voters", "tolerate 3"),
         ({"agents": 5, "consistency": "eventual", "tolerate": 5}, "has to be left", "tolerate 4"),
     ],
@@ -106,6 +114,7 @@ def test_unsatisfiable_requirements_are_refused_with_alternatives(
         {"agents": 5, "tolerate": -1},
         {"agents": 5, "tolerate": 1.5},
         {"agents": 5, "independent": 1},
+        {"agents": 5, "one_machine": "yes"},
     ],
 )
 def test_invalid_values_are_refused(needs: dict[str, Any]) -> None:
@@ -139,18 +148,17 @@ def test_sizes_fit_together(needs: dict[str, Any]) -> None:
     assert advice.strategy in STRATEGIES
     assert advice.reasons
     assert advice.limitations
-    assert advice.to_json()["today"] == TODAY
-    assert 0 <= advice.observers < advice.agents or advice.observers == 0
+    assert advice.to_json()["setup"]
+    assert 0 <= advice.observers <= advice.agents
     if not advice.voters:
         return
     voters, quorum, faults = advice.voters, advice.quorum, advice.tolerates
-    assert voters <= advice.agents
     assert voters - faults >= quorum, "it goes on without those who failed"
     if advice.faults == "byzantine":
-        assert voters == 3 * faults + 1
+        assert voters == 3 * faults + 1 == advice.agents - advice.observers
         assert 2 * quorum - voters > faults, "two quorums share an honest one"
     else:
-        assert voters <= VOTERS_MAX
+        assert voters in {3, 5, 7}
         assert 2 * quorum > voters, "two quorums share a voter"
     if needs.get("tolerate") is not None:
         assert faults >= needs["tolerate"]

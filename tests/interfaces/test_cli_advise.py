@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 
+import click
 import pytest
 
+from coordq.engine.consensus.store_url import parse_store_url
+from coordq.interfaces.cli.root import cli
 from tests.interfaces.conftest import Shell
 
 
@@ -14,19 +18,23 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
     said = shell(*shlex.split("advise --agents 40 --faults crash --consistency strong"))
 
     assert said.exit_code == 0
-    for line in ("strategy\thybrid", "rule\tlarge", "voters\t5", "quorum\t3", "observers\t35"):
+    for line in ("strategy\thybrid", "rule\tlarge", "voters\t5", "quorum\t3", "observers\t40"):
         assert line in said.stdout.splitlines()
     assert "reasons:\n  - beyond 30 agents" in said.stdout
     assert "not guaranteed:\n  - An agent that lies" in said.stdout
-    assert "one supervisor leads by a lease in Redis" in said.stdout
+    assert "\n  coordq consensus up " in said.stdout
 
 
 @pytest.mark.parametrize(
     ("words", "line"),
     [
         ("--agents 5", "cost\t8 messages, 2 rounds for each decision"),
-        ("--agents 10 --faults byzantine --tolerate 2", "tolerates\t2 false or missing voters"),
-        ("--agents 500", "groups\t32 of up to 16 agents, 5 voters in each"),
+        ("--agents 10 --faults byzantine --tolerate 2", "tolerates\t2 false or missing judges"),
+        ("--agents 500", "groups\t32 of up to 16 agents, 5 voters, shared or their own"),
+("--agents 2", "strategy\tnone needed"),
+("--agents 9 --one-machine", "strategy\tnone needed"),
+("--agents 9 --fixed-sequence", "strategy\tnone needed"),
+("--agents 9 --static-group", "strategy\tnone needed"),
         (
             "--agents 64 --consistency eventual",
             "cost\t192 messages, 4 rounds for an update to reach all",
@@ -36,6 +44,33 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
 def test_costs_and_sizes_are_printed(shell: Shell, words: str, line: str) -> None:
     """Each has its own line."""
     assert line in shell("advise", *shlex.split(words)).stdout.splitlines()
+
+
+def parse(words: list[str]) -> click.Context:
+    """Lets the command read its arguments, without running it. Raises what is wrong with them."""
+    command: click.Command | None = cli
+    while isinstance(command, click.Group):
+        command, words = command.get_command(click.Context(cli), words[0]), words[1:]
+    assert command is not None
+    return command.make_context(command.name, words)
+
+
+@pytest.mark.parametrize(
+    "needs",
+    ["2", "5", "40", "500", "12 --independent", "64 --consistency eventual",
+     "4 --faults byzantine", "99 --faults byzantine"],
+)  # fmt: skip
+def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
+    """Each is parsed by the command itself, and each address names as many voters as advised."""
+    advice = shell.json("advise", "--agents", *needs.split())
+    text = "\n".join(advice["setup"])
+    commands = re.findall(r"(?:^|\$\()coordq ([^)>|\n]+)", text, re.MULTILINE)
+
+    assert commands
+    for command in commands:
+        parse(shlex.split(command, comments=True))
+    for url in re.findall(r"(?:quorum|etcd)://\S+", text):
+        assert len(parse_store_url(url).addresses) == advice["voters"]
 
 
 def test_advice_as_json(shell: Shell) -> None:
@@ -53,7 +88,7 @@ def test_advice_as_json(shell: Shell) -> None:
     [
         ("--agents 3 --faults byzantine", "Possible: 4 agents, of which one may lie"),
         ("--agents 9 --on-partition available", "only the side with a majority decides"),
-        ("--agents 1", "nothing to coordinate"),
+        ("--agents 5 --one-machine --tolerate 1", "fail together"),
         ("--agents 0", "whole number from 1"),
         ("--agents many", "many"),
         ("--agents 5 --faults lies", "lies"),

@@ -1,7 +1,7 @@
 """Chapter 31. Choosing a consensus strategy.
 
-`advise_consensus` recommends how a number of agents should reach agreement. It only gives advice,
-and runs no protocol.
+`advise_consensus` recommends how a number of agents should reach agreement. The advice has the
+commands that set the strategy up.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from tests.tutorial.conftest import Shell
 
 
 def test_raft_is_recommended_for_a_few_agents() -> None:
-    """A majority decides, so two of five agents may fail."""
+    """A majority decides, so two of five voters may fail."""
     advice = coordq.advise_consensus(5)
 
     assert (advice.strategy, advice.voters, advice.quorum, advice.tolerates) == ("raft", 5, 3, 2)
@@ -32,6 +32,16 @@ def test_byzantine_faults_need_a_larger_quorum() -> None:
     advice = coordq.advise_consensus(10, faults="byzantine")
 
     assert (advice.strategy, advice.quorum, advice.tolerates) == ("byzantine", 7, 3)
+
+
+def test_advice_has_the_commands() -> None:
+    """Replace the names of the hosts, and run them."""
+    assert "coordq consensus status" in coordq.advise_consensus(20).setup
+
+
+def test_one_machine_needs_no_strategy() -> None:
+    """Neither do two agents, a fixed sequence of steps, or a group that never changes."""
+    assert coordq.advise_consensus(20, one_machine=True).strategy == "none"
 
 
 def test_advice_lists_its_limitations() -> None:

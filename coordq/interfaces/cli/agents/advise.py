@@ -45,13 +45,16 @@ Examples:
     choices=("consistent", "available"),
 )
 @option("--independent", "Groups of agents can decide on their own.", is_flag=True)
+@option("--one-machine", "All agents run on one machine.", is_flag=True)
+@option("--fixed-sequence", "The agents work in an order that is known beforehand.", is_flag=True)
+@option("--static-group", "Members and roles never change.", is_flag=True)
 def advise_command(cli: GlobalOptions, **requirements: Any) -> None:
     """Recommend a consensus strategy for a number of agents.
 
-    The answer has the sizes of its groups, and what the strategy does not guarantee. Impossible
-    requirements are refused, with possible ones. This command does not need Redis.
+    The answer has its sizes, what it does not guarantee, and the commands that set it up.
+    Impossible requirements are refused, with possible ones. This command does not need Redis.
     """
-    from coordq.fleet.consensus_advice import TODAY, advise_consensus
+    from coordq.fleet.consensus_advice import advise_consensus
 
     advice = advise_consensus(requirements.pop("agents"), **requirements)
     if cli.json:
@@ -60,10 +63,13 @@ def advise_command(cli: GlobalOptions, **requirements: Any) -> None:
     print_fields(_fields(advice))
     for title, sentences in (("reasons", advice.reasons), ("not guaranteed", advice.limitations)):
         print_text("", f"{title}:", *(f"  - {sentence}" for sentence in sentences))
-    print_text("", TODAY)
+    print_text("", "set it up:", *(f"  {line}" for line in advice.setup))
 
 
 def _fields(advice: ConsensusAdvice) -> Fields:
+    if advice.strategy == "none":
+        return [("strategy", Cell("none needed", "bold")), ("rule", advice.rule)]
+    deciders = "judges" if advice.faults == "byzantine" else "voters"
     fields: Fields = [
         ("strategy", Cell(advice.strategy, "bold")),
         ("rule", advice.rule),
@@ -71,14 +77,16 @@ def _fields(advice: ConsensusAdvice) -> Fields:
     ]
     if advice.groups > 1:
         groups = f"{format_number(advice.groups)} of up to {advice.group_size} agents"
-        fields.append(("groups", f"{groups}, {advice.group_voters} voters in each"))
+        fields.append(("groups", f"{groups}, {advice.group_voters} voters, shared or their own"))
     if advice.voters:
         fields += [
-            ("voters", format_number(advice.voters)),
+            (deciders, format_number(advice.voters)),
             ("quorum", format_number(advice.quorum)),
             ("observers", format_number(advice.observers)),
         ]
-    failures = "false or missing voters" if advice.faults == "byzantine" else "crashed voters"
+    failures = "false or missing judges" if advice.faults == "byzantine" else "crashed voters"
+    if not advice.voters:
+        failures = "crashed members"
     purpose = "each decision" if advice.voters else "an update to reach all"
     messages, rounds = pluralize(advice.messages, "message"), pluralize(advice.rounds, "round")
     return [
