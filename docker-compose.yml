@@ -6,6 +6,12 @@
 #
 # The worker runs the agents of ./workers. It drains for up to 45 s when it is stopped. Of the two
 # supervisors one leads; the other takes over when it is gone.
+#
+# To try a consensus store (in production each voter needs a machine of its own):
+#
+#   export COORDQ_CONSENSUS=quorum://voter-1,voter-2,voter-3 COORDQ_CONSENSUS_PASSWORD=...
+#   docker compose --profile consensus up --build --detach
+#   docker compose exec voter-1 coordq consensus init
 
 services:
   redis:
@@ -48,6 +54,8 @@ services:
     build: .
     environment:
       COORDQ_URL: redis://redis:6379/0
+      COORDQ_CONSENSUS:
+      COORDQ_CONSENSUS_PASSWORD:
       COORDQ_WORKER_PROCESSES: "2"
       COORDQ_WORKER_DRAIN_TIMEOUT: "45"
       COORDQ_WORKER_HEALTH_PORT: "8070"
@@ -80,6 +88,8 @@ services:
     command: [supervisor]
     environment:
       COORDQ_URL: redis://redis:6379/0
+      COORDQ_CONSENSUS:
+      COORDQ_CONSENSUS_PASSWORD:
       COORDQ_SUPERVISOR_HEALTH_PORT: "8071"
     depends_on:
       redis:
@@ -103,5 +113,28 @@ services:
         limits:
           memory: 128m
 
+  voter-1: &voter
+    build: .
+    profiles: [consensus]
+    command: [consensus, up, --bind, "0.0.0.0:7379", --data-dir, /app/voter]
+    environment:
+      COORDQ_CONSENSUS:
+      COORDQ_CONSENSUS_PASSWORD:
+    volumes: ["voter-1:/app/voter"]
+    init: true
+    stop_grace_period: 15s
+    restart: unless-stopped
+
+  voter-2:
+    <<: *voter
+    volumes: ["voter-2:/app/voter"]
+
+  voter-3:
+    <<: *voter
+    volumes: ["voter-3:/app/voter"]
+
 volumes:
   redis-data:
+  voter-1:
+  voter-2:
+  voter-3:

@@ -12,21 +12,24 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.run import LONG, STEPS, run
+from benchmarks.run import LONG, ONCE, STEPS, run
 
 
 def main() -> int:
     """Measures what the options name; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--reps", type=int, default=5, help="how often each figure is taken")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="the same as --only")
+    reps_help = f"how often each figure is taken; default: 5, or 1 for {', '.join(ONCE)}"
+    parser.add_argument("--reps", type=int, help=reps_help)
     names = ",".join(STEPS)
     parser.add_argument("--only", default="", help=f"some of {names}; all but {', '.join(LONG)}")
     parser.add_argument("--out", type=Path, help="write the single figures there, as JSON")
     options = parser.parse_args()
-    only = [name for name in options.only.split(",") if name]
+    only = [name for name in (*options.names, *options.only.split(",")) if name]
     if unknown := [name for name in only if name not in STEPS]:
         parser.error(f"there is no benchmark {unknown[0]!r}; there are: {', '.join(STEPS)}")
-    return 0 if run(only, reps=options.reps, out=options.out) else 1
+    reps = options.reps or (1 if only and set(only) <= set(ONCE) else 5)
+    return 0 if run(only, reps=reps, out=options.out) else 1
 
 
 if __name__ == "__main__":

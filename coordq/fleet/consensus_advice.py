@@ -235,8 +235,10 @@ def _none(needs: ConsensusRequirements, rule: str) -> ConsensusAdvice:
         rounds=0,
         reasons=(_NONE_NEEDED[rule],),
         limitations=(
-            "Nothing is decided while Redis is down, and a failover of Redis can lose the latest "
-            "decisions. If that matters, ask again with tolerate 1.",
+            (
+                "Nothing is decided while Redis is down, and its failover can lose the latest "
+                "decisions. If that matters, ask again with tolerate 1."
+            ),
             "An agent that lies is not detected.",
         ),
         setup=consensus_setup.queue_only(),
@@ -253,8 +255,10 @@ def _raft(needs: ConsensusRequirements) -> ConsensusAdvice:
         reasons=(
             "agents may crash but do not lie, and all see one order of decisions",
             f"a majority of {sizes['voters']} voters decides; {sizes['tolerates']} may stop",
-            "voters are small servers, 3 to 7 whatever the size of the fleet: etcd (Raft), or "
-            "coordq's own (CASPaxos)",
+            (
+                "voters are small servers, 3 to 7 whatever the size of the fleet: etcd (Raft), or "
+                "coordq's own (CASPaxos)"
+            ),
         ),
         limitations=(_CRASHES_ONLY, _PARTITIONED, _TASKS_STAY),
         setup=consensus_setup.store(sizes["voters"]) + consensus_setup.fleet(),
@@ -265,7 +269,9 @@ def _gossip(needs: ConsensusRequirements) -> ConsensusAdvice:
     messages, rounds = gossip_cost(needs.agents)
     reasons = [f"agents only have to converge: each notifies {FANOUT} others in each round"]
     if VOTERS_MIN <= needs.agents <= SINGLE_LEADER_MAX:
-        reasons.append(f"gossip pays from about {SINGLE_LEADER_MAX} agents; for fewer, the bus does")
+        reasons.append(
+            f"gossip pays from about {SINGLE_LEADER_MAX} agents; for fewer, the bus does"
+        )
     return _advice(
         needs,
         "gossip",
@@ -329,7 +335,7 @@ def _hybrid(needs: ConsensusRequirements, rule: str, reason: str) -> ConsensusAd
         reasons=(
             reason,
             f"{sizes['voters']} voters decide by majority, of which {sizes['tolerates']} may stop",
-            f"agents learn of members, and of decisions that you broadcast, in about {rounds} rounds",
+            f"members and broadcast decisions spread by gossip, in about {rounds} rounds",
         ),
         limitations=(
             _CRASHES_ONLY,

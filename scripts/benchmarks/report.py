@@ -57,6 +57,22 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "listeners: publish to handler at 1,000 /s, p99, ms": ("<=", 20),
     "listeners: idle worker, Redis commands /s": ("<=", 5),
     "listeners: idle worker, % of a core": ("<=", 1),
+    **{
+        f"elections, {store}, {figure}": ("<=", goal)
+        for store in ("quorum", "etcd")
+        for figure, goal in {
+            "healthy: lease end to next epoch, p50, ms": 150,
+            "healthy: lease end to next epoch, max, ms": 500,
+            "healthy: fault to next epoch, max, ms": 1_500,  # the lease, and half a second
+            "a voter fails too: fault to next epoch less that pause, max, ms": 1_500,
+            "overlapping epochs": 0,
+        }.items()
+    },
+    "consensus, quorum: single commit, p50, ms": ("<=", 5),
+    "consensus, quorum: log entries /s": (">=", 5_000),
+    "consensus, quorum: lost writes": ("<=", 0),
+    "consensus, etcd: lost writes": ("<=", 0),
+    "consensus: longest pause, quorum : etcd": ("<=", 1),
     "topology of 1,000, mesh: can_send, us": ("<=", 5),
     "topology of 1,000, groups: can_send, us": ("<=", 5),
     "breaker: guard a call, closed, us": ("<=", 50),

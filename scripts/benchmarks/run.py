@@ -23,6 +23,7 @@ from benchmarks import (
     tasks,
     time_to_agent,
 )
+from benchmarks.coordination import consensus, elections
 from benchmarks.redis_server import BenchmarkServer
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
@@ -48,8 +49,13 @@ STEPS: dict[str, Step] = {
     "bus": bus.bus,
     "listeners": listeners.listeners,
     "sessions": sessions.sessions,
+    "elections": lambda _: elections.elections(),
+    "consensus": lambda _: consensus.consensus(),
 }
+ONCE = ("elections", "consensus")
+"""These repeat what they measure, so by default they run once."""
 LONG = (
+    *ONCE,
     "time-to-agent",
     *("scale", "cluster", "flows", "fairness", "limits", "breakers", "routing", "agents", "bus"),
     "listeners",

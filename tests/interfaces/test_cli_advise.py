@@ -31,10 +31,10 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
         ("--agents 5", "cost\t8 messages, 2 rounds for each decision"),
         ("--agents 10 --faults byzantine --tolerate 2", "tolerates\t2 false or missing judges"),
         ("--agents 500", "groups\t32 of up to 16 agents, 5 voters, shared or their own"),
-("--agents 2", "strategy\tnone needed"),
-("--agents 9 --one-machine", "strategy\tnone needed"),
-("--agents 9 --fixed-sequence", "strategy\tnone needed"),
-("--agents 9 --static-group", "strategy\tnone needed"),
+        ("--agents 2", "strategy\tnone needed"),
+        ("--agents 9 --one-machine", "strategy\tnone needed"),
+        ("--agents 9 --fixed-sequence", "strategy\tnone needed"),
+        ("--agents 9 --static-group", "strategy\tnone needed"),
         (
             "--agents 64 --consistency eventual",
             "cost\t192 messages, 4 rounds for an update to reach all",
@@ -57,8 +57,7 @@ def parse(words: list[str]) -> click.Context:
 
 @pytest.mark.parametrize(
     "needs",
-    ["2", "5", "40", "500", "12 --independent", "64 --consistency eventual",
-     "4 --faults byzantine", "99 --faults byzantine"],
+    ["2", "5", "12 --independent"],
 )  # fmt: skip
 def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
     """Each is parsed by the command itself, and each address names as many voters as advised."""

@@ -41,6 +41,9 @@ def parsed(words: list[str]) -> click.Context:
     """A command line, read by the command itself. Raises what is wrong with it."""
     root = click.Context(cli)
     command = cli.get_command(root, words[0])
+    if isinstance(command, click.Group):
+        words = words[1:]
+        command = command.get_command(root, words[0])
     assert command is not None, words
     return command.make_context(words[0], words[1:], parent=root)
 
@@ -51,7 +54,8 @@ def test_a_unit_starts_a_command_that_exists(unit: Path) -> None:
     words = shlex.split(read(unit)["Service"]["ExecStart"].replace("%H", "host").replace("%i", "1"))
 
     assert words[:2] == ["/usr/bin/env", "coordq"]
-    assert parsed([*words[2:], *(["x"] if words[2] == "worker" else [])]).params["name"]
+    identity = "data_dir" if words[2] == "consensus" else "name"
+    assert parsed([*words[2:], *(["x"] if words[2] == "worker" else [])]).params[identity]
 
 
 @every_unit

@@ -3,6 +3,8 @@
     etcd://[user:password@]host[:2379],host,host
     quorum://[[user]:password@]host[:7379],host,host
 
+A `quorum://` address without a password takes COORDQ_CONSENSUS_PASSWORD.
+
 `etcd+tls://` and `quorum+tls://` use TLS, and take the paths of PEM files under the names that a
 `rediss://` URL has for them: `?ssl_ca_certs=...&ssl_certfile=...&ssl_keyfile=...`.
 """
@@ -17,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from coordq import settings
 from coordq.errors import InvalidURL
 
 StoreKind = Literal["etcd", "quorum"]
@@ -90,6 +93,8 @@ def parse_store_url(text: object) -> StoreURL:
     login, _, rest = text[scheme.end() :].rpartition("@")
     hosts, _, query = rest.partition("?")
     username, password = _parse_login(login, kind)
+    if kind == "quorum" and not password:
+        password = settings.get("CONSENSUS_PASSWORD") or ""
     tls = bool(scheme[2])
     url = StoreURL(
         kind, _parse_hosts(hosts, kind), username, password, tls, _parse_query(query, tls=tls)

@@ -32,6 +32,7 @@ _LOCK_TIMEOUT_S: Final = 1.0
 _PAUSE_S: Final = 0.005
 _READY: Final = b"Ready to accept connections"
 _WATCHDOG: Final = ("/bin/sh", "-c", "trap '' HUP INT TERM; read -r line; kill -s KILL 0")
+_FIRST_DATA_FILES: Final = ("appendonlydir/appendonly.aof.1.incr.aof", "appendonly.aof")
 _TLS_SETTINGS: Final = {
     "ssl_ca_certs": "tls-ca-cert-file",
     "ssl_certfile": "tls-cert-file",
@@ -74,6 +75,12 @@ class VoterProcess:
     def is_running(self) -> bool:
         """Whether the server was started and has not ended."""
         return self._server is not None and self._server.poll() is None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the running server has never stored anything, and so has no identity."""
+        files = (self.directory / name for name in _FIRST_DATA_FILES)
+        return any(file.exists() and not file.stat().st_size for file in files)
 
     def start(self) -> None:
         """Starts the server, and waits until it has loaded its data.

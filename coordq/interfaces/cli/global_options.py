@@ -45,8 +45,12 @@ class GlobalOptions:
         from coordq.runtime.logs import set_last_resort
 
         set_last_resort()
-        more: dict[str, Any] = {} if self.consensus is None else {"consensus": self.consensus}
-        return connect(self.url, namespace=self.namespace, redis_timeout=self.redis_timeout, **more)
+        return connect(
+            self.url,
+            namespace=self.namespace,
+            redis_timeout=self.redis_timeout,
+            consensus=self.consensus,
+        )
 
     @property
     def client(self) -> Client:

@@ -71,6 +71,10 @@ SECTIONS: Final[Sections] = {
         "breaker": CommandSpec("agents.breaker", "Show and control circuit breakers."),
     },
     "Coordination between agents": {
+        "consensus": CommandSpec(
+            "coordination.consensus",
+            "Run voters, and use the keys, logs and leaders of a consensus store.",
+        ),
         "advise": CommandSpec(
             "agents.advise", "Recommend a consensus strategy for a number of agents."
         ),

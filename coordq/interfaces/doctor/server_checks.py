@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from coordq.clock import monotonic, now_ms
@@ -29,15 +30,23 @@ LEASE_MODE: Final = (
     "refused by its fence. Two supervisors may then consider themselves the leader; writes of the "
     "older one are refused by its epoch. Pass ctx.fence to external systems."
 )
+CONSENSUS_MODE: Final = (
+    "with a consensus store: its elections and decisions survive a failover of Redis. Claims stay "
+    "in Redis: after a failover that lost writes, or a pause longer than the lease, a task may run "
+    "twice. Pass ctx.fence to external systems."
+)
 
 
-def run_checks(connect: Callable[[], Client]) -> Iterator[DoctorFinding]:
-    """Run all checks in their order. Only the first one runs if Redis is unreachable."""
+def run_checks(
+    connect: Callable[[], Client], consensus: str | None = None
+) -> Iterator[DoctorFinding]:
+    """Run all checks in their order; without Redis only those of the store at `consensus`."""
     start = monotonic()
     try:
         client = connect()
     except CoordqError as error:
         yield finding("connection", "bad", str(error), code=error.code)
+        yield from _check_consensus(consensus, None)
         return
     with client:
         duration = format_duration((monotonic() - start) * 1000)
@@ -48,7 +57,22 @@ def run_checks(connect: Callable[[], Client]) -> Iterator[DoctorFinding]:
                 yield from check(client)
             except CoordqError as error:
                 yield finding(name, "bad", f"the check failed: {error}", code=error.code)
-        yield finding("mode", "info", LEASE_MODE)
+        yield from _check_consensus(consensus, client)
+        yield finding("mode", "info", LEASE_MODE if consensus is None else CONSENSUS_MODE)
+
+
+def _check_consensus(url: str | None, client: Client | None) -> Iterator[DoctorFinding]:
+    if url is None:
+        return
+    from coordq.engine.schema import read_info
+    from coordq.interfaces.doctor.consensus_checks import check_consensus
+
+    run_ids = set()
+    if client is not None:
+        with suppress(CoordqError):  # the checks of Redis have reported it
+            for shard in range(client.engine.shards):
+                run_ids.add(read_info(client.engine.execute(shard, "INFO")).get("run_id", "?"))
+    yield from check_consensus(url, run_ids)
 
 
 # -- Redis -----------------------------------------------------------------------------------------

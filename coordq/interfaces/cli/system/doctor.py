@@ -7,6 +7,7 @@ from typing import Final
 import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.coordination.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import Cell, print_fields, print_json, print_text
@@ -16,14 +17,15 @@ _STYLES: Final = {"ok": "green", "warn": "yellow", "bad": "bold red", "info": "d
 
 @click.command("doctor", cls=CLICommand)
 @option("--strict", "Treat warnings as problems.", is_flag=True)
+@consensus_option
 def doctor_command(cli: GlobalOptions, *, strict: bool) -> None:
     """Check the settings and the state of Redis and the fleet.
 
-    The exit code is 1 if there are problems.
+    It also checks the consensus store, if one is set. The exit code is 1 if there are problems.
     """
     from coordq.interfaces.doctor.server_checks import run_checks
 
-    findings = list(run_checks(cli.connect))
+    findings = list(run_checks(cli.connect, consensus_url(cli)))
     grades = {finding.grade for finding in findings}
     problem = "bad" in grades or (strict and "warn" in grades)
     if cli.json:

@@ -1,0 +1,86 @@
+"""The shell commands that set each strategy up, for `advise_consensus`."""
+
+from __future__ import annotations
+
+Lines = tuple[str, ...]
+
+
+def queue_only() -> Lines:
+    """Workers and supervisors, without a strategy."""
+    return ("coordq worker agents.py", "coordq supervisor")
+
+
+def store(voters: int) -> Lines:
+    """A consensus store of so many voters."""
+    hosts = _hosts("voter", voters)
+    return (
+        "# on all machines, with a secret of your own:",
+        "export COORDQ_CONSENSUS_PASSWORD=SECRET",
+        f"export COORDQ_CONSENSUS=quorum://{hosts}",
+        f"# on each of voter-1 to voter-{voters}:",
+        "coordq consensus up --bind 0.0.0.0:7379",
+        "# once:",
+        "coordq consensus init",
+        "coordq consensus status",
+        "# instead of all that, if you run etcd (recommended in production):",
+        "#   pip install 'coordq[etcd]'",
+        f"#   export COORDQ_CONSENSUS=etcd://{_hosts('etcd', voters)}",
+    )
+
+
+def groups(voters: int) -> Lines:
+    """Groups below the top group of a store."""
+    own = f"--consensus quorum://{_hosts('eu', voters)}"
+    return (
+        "# a group on the voters of the top group needs no set-up:",
+        "coordq consensus set plan v1 --group us",
+        f"# a group with its own voters, after `coordq consensus up` on eu-1 to eu-{voters}:",
+        f"coordq consensus init {own}",
+        f"coordq consensus set plan v1 --group eu {own}",
+        "# what concerns all goes to the top group:",
+        "coordq consensus log append plans eu-v1",
+    )
+
+
+def fleet(*, gossip: bool = False) -> Lines:
+    """Workers and supervisors on several machines, and a check of it all."""
+    key = (
+        "pip install 'coordq[gossip]'",
+        "# once; give all machines the same key:",
+        "export COORDQ_GOSSIP_KEY=$(coordq gossip key)",
+    )
+    return (
+        *(key if gossip else ()),
+        "# on each machine with agents, where COORDQ_URL names the Redis of the queue:",
+        "coordq worker agents.py" + (" --gossip 0.0.0.0:7946" if gossip else ""),
+        "# on two or three machines:",
+        "coordq supervisor" + (" --gossip 0.0.0.0:7947" if gossip else ""),
+        "# check it:",
+        *(("coordq gossip members",) if gossip else ()),
+        "coordq doctor",
+    )
+
+
+def judges(faults: int) -> Lines:
+    """A signed list of 3f+1 judges, their processes, and a first verdict."""
+    return (
+        "pip install 'coordq[signing]'",
+        f"# each of {3 * faults + 1} different owners, who sends the operator the printed key:",
+        "coordq judges key ann.key",
+        "# the operator, once:",
+        "export COORDQ_JUDGES_FILE=judges.json",
+        "export COORDQ_OPERATOR_PUBLIC_KEY=$(coordq judges key operator.key)",
+        f"coordq judges create --faults {faults} --key operator.key",
+        "# the operator, for each judge; then all machines get judges.json and both variables:",
+        "coordq judges admit ann PUBLIC_KEY --owner acme --key operator.key",
+        'coordq acl judge ann | redis-cli -u "$COORDQ_URL"',
+        "# each owner, with that Redis user in COORDQ_URL:",
+        "coordq judges run agents.py --key ann.key",
+        "# a worker of your own collects the votes:",
+        "coordq worker agents.py",
+        f"coordq enqueue TASK --quorum equal --faults {faults} --wait",
+    )
+
+
+def _hosts(prefix: str, count: int) -> str:
+    return ",".join(f"{prefix}-{number}" for number in range(1, count + 1))

@@ -1,0 +1,136 @@
+"""The checks of `coordq doctor` for a consensus store. They also run while Redis is down."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import socket
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from coordq.consensus.etcd_version import judge_etcd_version
+from coordq.consensus.store import ConsensusStatus, VoterStatus
+from coordq.engine.consensus.open_store import open_store
+from coordq.engine.consensus.store_url import StoreURL, parse_store_url, split_address
+from coordq.engine.consensus.voter_info import read_voter_info
+from coordq.errors import CoordqError
+from coordq.fleet.consensus_requirements import VOTERS_MAX, VOTERS_MIN
+from coordq.interfaces.doctor.finding import DoctorFinding, Grade, finding
+from coordq.wording import pluralize
+
+TIMEOUT_S: Final = 3.0
+_UNFINISHED: Final = "Repeat the unfinished `coordq consensus add`, `replace` or `remove`"
+_ADVICE: Final[dict[str, tuple[Grade, str]]] = {
+    "unreachable": ("warn", "Start it, or run: coordq consensus replace {0} NEW"),
+    "wrong-identity": ("bad", "Run: coordq consensus replace {0} {0}"),
+    "catching-up": ("warn", _UNFINISHED),
+    "unsafe": ("bad", "`coordq consensus up` runs a voter with the right settings"),
+    "voting": ("warn", ""),
+}
+
+
+def check_consensus(address: str, queue_run_ids: Collection[str]) -> Iterator[DoctorFinding]:
+    """Checks the store at this address. queue_run_ids: of the servers that hold the queue."""
+    try:
+        url = parse_store_url(address)
+        status = asyncio.run(_read_status(url))
+    except CoordqError as error:
+        yield finding("consensus", "bad", str(error), code=error.code)
+        return
+    yield from check_status(status)
+    if url.kind == "quorum":
+        if set(url.addresses) != {voter.address for voter in status.voters}:
+            message = f"the voters are not those in the address; give all processes {status.url}"
+            yield finding("consensus-url", "warn", message)
+        for voter in status.voters:
+            if voter.state != "unreachable":
+                yield from _check_server(url, voter, queue_run_ids)
+
+
+async def _read_status(url: StoreURL) -> ConsensusStatus:
+    store = open_store(url)
+    try:
+        return await store.status(timeout_s=TIMEOUT_S)
+    finally:
+        await store.close()
+
+
+def check_status(status: ConsensusStatus) -> Iterator[DoctorFinding]:
+    """Judges majority, number, hosts and versions of the voters."""
+    yield check_majority(status)
+    yield from check_voters(status)
+    voters = [voter for voter in status.voters if voter.state != "catching-up"]
+    count = len(voters)
+    if count % 2 == 0 or not VOTERS_MIN <= count <= VOTERS_MAX:
+        message = (
+            f"{pluralize(count, 'voter')}, of which {max(0, (count - 1) // 2)} may fail. Run 3, 5 "
+            "or 7: an even number tolerates no more than one fewer, and more are slower"
+        )
+        yield finding("voter-count", "warn", message, voters=count)
+    by_host: dict[str, list[str]] = {}
+    for voter in voters:
+        by_host.setdefault(_host_of(voter.address), []).append(voter.address)
+    for addresses in by_host.values():
+        if len(addresses) > 1:
+            message = (
+                f"{', '.join(addresses)} are on one host, and fail together. That is fine for "
+                "development; in production give each voter its own machine"
+            )
+            yield finding("voter-hosts", "warn", message, addresses=addresses)
+    if status.kind == "etcd":
+        for version in sorted({voter.version for voter in status.voters} - {""}):
+            level, message = judge_etcd_version(version)
+            grade: Grade = "bad" if level == "refuse" else level
+            yield finding("etcd-version", grade, message, version=version)
+
+
+def check_majority(status: ConsensusStatus) -> DoctorFinding:
+    """Says whether the store can decide."""
+    voting = sum(voter.state == "voting" for voter in status.voters)
+    message = f"{voting} of {len(status.voters)} voters vote, and a decision needs {status.quorum}"
+    if not status.has_majority:
+        message = f"no majority, so only stale reads work: {message}"
+    grade: Grade = "ok" if status.has_majority else "bad"
+    return finding("consensus", grade, message, url=status.url, voting=voting, quorum=status.quorum)
+
+
+def check_voters(status: ConsensusStatus) -> Iterator[DoctorFinding]:
+    """Says what to do about each voter that has a problem."""
+    for voter in status.voters:
+        if voter.state == "voting" and not voter.problem:
+            continue
+        grade, advice = _ADVICE[voter.state]
+        if voter.state == "wrong-identity" and status.kind == "etcd":
+            advice = "Name only the members of one cluster"
+        elif voter.state == "wrong-identity" and not any(one.id for one in status.voters):
+            advice = "If this is a new group, run: coordq consensus init"
+        problem = f": {voter.problem.rstrip('.')}" if voter.problem else ""
+        message = f"{voter.address} ({voter.state}){problem}. {advice.format(voter.address)}"
+        yield finding("voter", grade, message.strip(), address=voter.address, state=voter.state)
+
+
+def _check_server(
+    url: StoreURL, voter: VoterStatus, queue_run_ids: Collection[str]
+) -> Iterator[DoctorFinding]:
+    info = read_voter_info(url, voter.address, timeout_s=TIMEOUT_S)
+    if str(info.get("run_id")) in queue_run_ids:
+        message = (
+            f"{voter.address} is also the Redis of the queue, whose failover or restore would "
+            f"undo votes. Run: coordq consensus replace {voter.address} NEW"
+        )
+        yield finding("voter-is-queue", "bad", message, address=voter.address)
+    if info.get("connected_slaves"):
+        message = (
+            f"{voter.address} has a replica, which has its identity but may lack its latest "
+            "votes. Delete the replica, and never promote it"
+        )
+        yield finding("voter-replicas", "bad", message, address=voter.address)
+
+
+def _host_of(address: str) -> str:
+    """Returns the same text for names that resolve to one address, and for all of loopback."""
+    try:
+        found = str(min(socket.getaddrinfo(*split_address(address)))[4][0])
+    except (OSError, ValueError):
+        return address.rpartition(":")[0]
+    return "localhost" if ipaddress.ip_address(found).is_loopback else found
