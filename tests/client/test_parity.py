@@ -24,9 +24,10 @@ APIS = ROOT / "coordq" / "client" / "async_api"
 def pairs() -> Iterator[tuple[type, type]]:
     """Yields each class of the async API with its sync counterpart, the sync one first."""
     yield TypedHandle, AsyncTypedHandle
-    for path in sorted(APIS.glob("*.py")):
-        async_side = importlib.import_module(f"coordq.client.async_api.{path.stem}")
-        sync_side = importlib.import_module(f"coordq.client.sync_api.{path.stem}")
+    for path in sorted(APIS.rglob("*.py")):
+        module = ".".join(path.relative_to(APIS).with_suffix("").parts)
+        async_side = importlib.import_module(f"coordq.client.async_api.{module}")
+        sync_side = importlib.import_module(f"coordq.client.sync_api.{module}")
         for name, kind in vars(async_side).items():
             if inspect.isclass(kind) and kind.__module__ == async_side.__name__:
                 yield getattr(sync_side, name.removeprefix("Async")), kind

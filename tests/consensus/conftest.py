@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+import coordq
+from tests.client.conftest import pytest_pyfunc_call  # noqa: F401 - runs async tests
 from tests.consensus.stores import require_etcd, start_cluster
 
 
@@ -43,3 +45,10 @@ def new_cluster(store_kind: str) -> Iterator[Callable[..., Any]]:
         yield lambda size=3, **options: clusters.enter_context(
             start_cluster(store_kind, size, **options)
         )
+
+
+@pytest.fixture
+def consensus(store_url: str, namespace: str) -> Iterator[coordq.ConsensusGroup]:
+    """What `client.consensus` is, on each shared store."""
+    with coordq.connect_consensus(store_url, namespace=namespace, timeout=60) as api:
+        yield api

@@ -117,3 +117,15 @@ def agents(folder: Path) -> Any:
     module: ModuleType = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+@pytest.fixture(scope="module")
+def voters(shell: Shell) -> Iterator[str]:
+    """The address that `coordq consensus dev` prints; it runs until the chapter ends."""
+    with shell.start("consensus", "dev", "--port", "0", "--data-dir", "voters") as process:
+        try:
+            assert process.stdout
+            yield next(line for line in process.stdout if line.startswith("quorum://")).strip()
+        finally:
+            process.terminate()
+            process.communicate(timeout=60)

@@ -45,8 +45,8 @@ class AsyncClient(AsyncAPIBase):
     ) -> None:
         super().__init__(engine)
         self.engine = engine
-        self.consensus_url = consensus or settings.get("CONSENSUS")
-        self.gossip_seeds = gossip
+        self._consensus_url = consensus or settings.get("CONSENSUS")
+        self._gossip_seeds = gossip
         self.tasks = AsyncTasksAPI(engine)
         self.queues = AsyncQueuesAPI(engine)
         self.dead_letters = AsyncDeadLettersAPI(engine)
@@ -67,6 +67,16 @@ class AsyncClient(AsyncAPIBase):
     def namespace(self) -> str:
         """The part of the Redis that this client uses."""
         return self._namespace
+
+    @property
+    def gossip_seeds(self) -> str | None:
+        """What was given as `gossip`."""
+        return self._gossip_seeds
+
+    @property
+    def consensus_url(self) -> str | None:
+        """The address of the consensus store, with its password; None without a store."""
+        return self._consensus_url
 
     @property
     def consensus(self) -> AsyncConsensusAPI:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 from coordq import clock
 from coordq.client.consensus.log_slots import LogSlots
-from coordq.client.consensus.register_scope import PAGE, gather_all
+from coordq.client.consensus.register_scope import PAGE, WAIT_MAX_S, gather_all
 from coordq.consensus.log import LogEntry, LogSlot
 from coordq.errors import LogTrimmed, NoMajority
 
@@ -40,9 +41,10 @@ class LogCursor:
 
     async def follow(self, slots: LogSlots, deadline: float) -> list[LogEntry] | None:
         """Waits for the next entries, also through an outage; None once `deadline` has passed."""
-        with suppress(NoMajority):
-            if self._slot >= self._end_slot and clock.monotonic() < deadline:
-                self._end_slot = (await slots.find_end()).slot
+        with suppress(NoMajority, TimeoutError):
+            if self._slot >= self._end_slot and (left_s := deadline - clock.monotonic()) > 0:
+                async with asyncio.timeout(min(left_s, WAIT_MAX_S)):
+                    self._end_slot = (await slots.find_end()).slot
             if (entries := await self.read(slots)) is not None:
                 return entries
         content = await slots.wait_until_filled(self._slot, deadline - clock.monotonic())

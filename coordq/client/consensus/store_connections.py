@@ -87,11 +87,6 @@ class StoreConnections:
         self._elections[token] = election
         return await election.campaign(epoch_floor=epoch_floor, timeout_s=timeout_s)
 
-    async def wait_until_lost(self, token: object, timeout_s: float | None) -> None:
-        """Waits for the end of a term, or the timeout."""
-        if election := self._elections.get(token):
-            await election.wait_until_lost(timeout_s)
-
     async def resign(self, token: object) -> None:
         """Ends a campaign or term, if it is one of this loop."""
         if election := self._elections.get(token):

@@ -6,14 +6,17 @@ import asyncio
 import os
 import selectors
 import threading
+import weakref
 from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from coordq.background_tasks import BackgroundTasks
 from coordq.errors import ClientClosed
 
 R = TypeVar("R")
+STOP_LATER_S: Final = 3.0
+"""Time for the values of a collected `LoopLocal` to close themselves."""
 
 
 class LoopThread:
@@ -54,6 +57,17 @@ class LoopThread:
             loop.call_soon_threadsafe(self._stop.set)
         thread.join()
 
+    def stop_later(self) -> None:
+        """Ends the thread without waiting or locking, as the garbage collector needs it."""
+        if self._running is not None:
+            loop = self._running[0]
+            loop.call_soon_threadsafe(loop.call_later, STOP_LATER_S, self._stop.set)
+
+
+def _stop_unclosed(by_pid: dict[int, LoopThread]) -> None:
+    if thread := by_pid.get(os.getpid()):
+        thread.stop_later()
+
 
 async def _call(work: Callable[[], Awaitable[R]]) -> R:
     return await work()
@@ -64,6 +78,7 @@ class LoopRunner:
 
     def __init__(self) -> None:
         self._by_pid: dict[int, LoopThread] = {}
+        weakref.finalize(self, _stop_unclosed, self._by_pid).atexit = False
 
     def _thread(self) -> LoopThread:
         pid = os.getpid()

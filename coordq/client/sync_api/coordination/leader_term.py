@@ -6,11 +6,17 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from typing import Final
 
-from coordq.client.consensus.arguments import wait_seconds
+from coordq import clock
+from coordq.client.consensus.arguments import deadline_after
 from coordq.client.consensus.election import LeaderLease
+from coordq.client.sync_api.concurrency import sleep
 from coordq.client.sync_api.coordination.consensus_runner import ConsensusRunner
 from coordq.errors import ClientClosed
+
+CHECK_EVERY_S: Final = 0.05
+"""How soon a waiter notices a resignation or a suspend. It notices an expiry at once."""
 
 
 class LeaderTerm:
@@ -46,11 +52,9 @@ class LeaderTerm:
 
     def wait_until_lost(self, timeout: float | timedelta | None = None) -> bool:
         """Waits for the end of the term; returns False if it is valid after `timeout` seconds."""
-        timeout_s = wait_seconds(timeout)
-        try:
-            self._runner.run(lambda stores: stores.wait_until_lost(self._token, timeout_s))
-        except ClientClosed:
-            self._lease.end()
+        deadline = deadline_after(timeout)
+        while (left_s := min(self.remaining, deadline - clock.monotonic())) > 0:
+            sleep(min(left_s, CHECK_EVERY_S))
         return not self.is_valid
 
     def resign(self) -> None:
