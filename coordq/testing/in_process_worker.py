@@ -36,7 +36,7 @@ class InProcessWorker:
     test's. It changes neither signal handlers nor logging, and fires no schedules. A handler that
     blocks for ever cannot be killed; its task is given back and its thread left behind.
 
-    client: the worker uses the same Redis and namespace, with connections of its own.
+    client: the worker uses the same Redis, namespace and store, with connections of its own.
     queues: in this order. Default: `default` and the queues that the tasks name.
     concurrency: how many tasks run at once.
     drain_timeout: seconds for which running tasks may go on when the block ends.
@@ -59,6 +59,7 @@ class InProcessWorker:
             targets=(),
             url=client.engine.address.url,
             namespace=client.namespace,
+            consensus=client.consensus_url,
             queues=tuple((one, 1) for one in ([queues] if isinstance(queues, str) else queues)),
             concurrency=concurrency,
             drain_timeout_s=drain_timeout,

@@ -125,7 +125,9 @@ def voters(shell: Shell) -> Iterator[str]:
     with shell.start("consensus", "dev", "--port", "0", "--data-dir", "voters") as process:
         try:
             assert process.stdout
-            yield next(line for line in process.stdout if line.startswith("quorum://")).strip()
+            address = process.stdout.readline().strip()
+            assert address.startswith("quorum://"), address
+            yield address
         finally:
             process.terminate()
             process.communicate(timeout=60)

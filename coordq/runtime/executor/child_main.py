@@ -161,14 +161,16 @@ class ChildMain:
         self._slots = Slots(self._claim_table, settings.concurrency, times=times)
         blocking_waits.report_waits_to(self._slots.count_wait)
         self._reporter = ProgressReporter(engine, asyncio.get_running_loop())
-        self._clients = ContextClients(engine)
+        self._clients = ContextClients(engine, settings.consensus)
         agents = [*self._agents, builtin()]
         self._executor = Executor(
             agents,
             reporter=self._reporter,
             provider=self._clients.get,
             threads=settings.threads or settings.concurrency,
-            isolation=Isolation(settings.targets, settings.url, engine.namespace, engine.shards),
+            isolation=Isolation(
+                settings.targets, settings.url, engine.namespace, engine.shards, settings.consensus
+            ),
             engine=lambda: engine,
             slots=settings.concurrency,
         )

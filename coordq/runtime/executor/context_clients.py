@@ -17,7 +17,8 @@ REDIS_TIMEOUT_S: Final = 10.0
 class ContextClients:
     """Makes clients for the worker's namespace, with the address that its engine uses."""
 
-    def __init__(self, engine: AsyncEngine) -> None:
+    def __init__(self, engine: AsyncEngine, consensus: str | None = None) -> None:
+        self._consensus = consensus
         self._engine = engine
         self._async: AsyncClient | None = None
         self._sync: Client | None = None
@@ -35,7 +36,7 @@ class ContextClients:
                 known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler"
             )
             engine.shards = known.shards  # as agreed on when the worker connected
-            self._async = AsyncClient(engine)
+            self._async = AsyncClient(engine, consensus=self._consensus)
         return self._async
 
     def _get_sync(self) -> Client:
@@ -43,7 +44,7 @@ class ContextClients:
             known = self._engine
             engine = Engine(known.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:handler")
             engine.shards = known.shards
-            self._sync = Client(engine)
+            self._sync = Client(engine, consensus=self._consensus)
         return self._sync
 
     async def close(self) -> None:

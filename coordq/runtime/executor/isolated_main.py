@@ -90,7 +90,7 @@ async def _run(
 
     def provide(asynchronous: bool, /) -> Any:  # noqa: FBT001 - as ClientProvider calls it
         if not clients:
-            clients.append(ContextClients(facts))
+            clients.append(ContextClients(facts, job["consensus"]))
         return clients[0].get(asynchronous)
 
     def engine() -> AsyncEngine:

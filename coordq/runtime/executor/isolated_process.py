@@ -58,7 +58,7 @@ class Isolation:
     """What the process of an isolated task must know of the worker.
 
     targets: what the worker's agents were loaded from.
-    url, namespace, shards: where `ctx.client` connects to.
+    url, namespace, shards, consensus: where `ctx.client` connects to.
     cwd: the folder in which the process runs, wherever a handler has gone since.
     """
 
@@ -66,6 +66,7 @@ class Isolation:
     url: str | None = None
     namespace: str | None = None
     shards: int = 1
+    consensus: str | None = None
     cwd: str = field(default_factory=os.getcwd)
 
 
@@ -136,6 +137,7 @@ def _job(
         "url": isolation.url,
         "namespace": isolation.namespace,
         "shards": isolation.shards,
+        "consensus": isolation.consensus,
         "logs": logs.configured,
     }
 
