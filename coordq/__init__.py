@@ -78,6 +78,8 @@ if TYPE_CHECKING:
     from coordq.work.options import TaskOptions as TaskOptions
     from coordq.work.task import Task as Task
     from coordq.work.task import TaskState as TaskState
+    from coordq.work.verdicts.quorum import Quorum as Quorum
+    from coordq.work.verdicts.verdict import Verdict as Verdict
 
 __version__ = "0.1.0"
 
@@ -112,6 +114,8 @@ _MODULE_OF = {
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.options",
     "PublishResult": "coordq.client.operations.publish",
+    "Quorum": "coordq.work.verdicts.quorum",
+    "Verdict": "coordq.work.verdicts.verdict",
     "RateLimited": "coordq.work.handlers.control_exceptions",
     "Reject": "coordq.work.handlers.control_exceptions",
     "Retry": "coordq.work.handlers.control_exceptions",

@@ -432,6 +432,10 @@ class TooFewAnswers(CoordqError):
     """Fewer agents answered than required. Facts: answered, asked, least."""
 
 
+class NoAgreement(CoordqError):
+    """Too few judges agreed, or answered in time. See what each did, then retry the task."""
+
+
 class WaitExpired(CoordqError):
     """An approval, a signal or tasks did not come before the timeout of a handler's wait."""
 

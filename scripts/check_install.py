@@ -50,6 +50,20 @@ import coordq
 with coordq.connect("fake://") as client:
     assert client.tasks.enqueue("job").get().state == "ready"
 """,
+    "signing": """
+import coordq, os, subprocess
+from coordq.testing import InProcessWorker
+os.environ["COORDQ_JUDGES_FILE"] = "judges.json"
+open("one.py", "w").write("import coordq\\na = coordq.Agent('a')\\n@a.task\\ndef one(): return 1")
+dev = subprocess.Popen(["coordq", "judges", "dev", "one.py"], stderr=subprocess.PIPE, text=True)
+try:
+    assert any("is ready" in line for line in dev.stderr)
+    with coordq.connect() as client, InProcessWorker(client, coordq.Agent("collector")):
+        assert client.tasks.run("one", quorum=coordq.Quorum(), wait_timeout=60).value == 1
+finally:
+    dev.terminate()
+    dev.communicate()
+""",
     "http": """
 import coordq, http.server, os, subprocess, threading
 server = http.server.HTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler)

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from coordq.durations import format_duration
 from coordq.suggestions import closest
 from coordq.work.claim import can_serve
-from coordq.work.flow.builtin_names import BUILTIN
+from coordq.work.flow.builtin_names import BUILTIN, VERDICT
 from coordq.work.limits.limit import UNIQUE_KEY_LIMIT
 from coordq.work.limits.store import LimitWait
 from coordq.work.queries import RetentionStatus, TaskDetails, TenantPosition
@@ -129,6 +129,8 @@ def _explain_running(task: Task) -> str:
             f"The lease of {task.worker} expired {format_duration(-left)} ago: it becomes ready "
             "again as soon as a worker or supervisor notices."
         )
+    if task.name == VERDICT and task.progress:
+        return f"It waits for judges. {task.progress.get('message', '')}{asked}"
     return (
         f"It is running on {task.worker}, attempt {task.attempt}; "
         f"lease: {format_duration(left)} left.{asked}"

@@ -73,6 +73,14 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "consensus, quorum: lost writes": ("<=", 0),
     "consensus, etcd: lost writes": ("<=", 0),
     "consensus: longest pause, quorum : etcd": ("<=", 1),
+    "verdicts, n=4, equal, 16 at once /s": (">=", 50),
+    "verdicts, n=4, judge, 16 at once /s": (">=", 50),
+    "verdicts, n=4: primary's time-out to decision, p50, ms": ("<=", 375),
+    **{
+        f"verdicts, n=31, 10 {fault}, {form}, 4 at once /s": (">=", 1)
+        for fault in ("lying", "silent")
+        for form in ("equal", "judge")
+    },
     "topology of 1,000, mesh: can_send, us": ("<=", 5),
     "topology of 1,000, groups: can_send, us": ("<=", 5),
     "breaker: guard a call, closed, us": ("<=", 50),

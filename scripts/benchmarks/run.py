@@ -23,7 +23,7 @@ from benchmarks import (
     tasks,
     time_to_agent,
 )
-from benchmarks.coordination import consensus, elections
+from benchmarks.coordination import consensus, elections, verdicts
 from benchmarks.redis_server import BenchmarkServer
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
@@ -46,13 +46,14 @@ STEPS: dict[str, Step] = {
     "time-to-agent": time_to_agent.time_to_agent,
     "agents": agents.agents,
     "breakers": breakers.breakers,
+    "verdicts": verdicts.verdicts,
     "bus": bus.bus,
     "listeners": listeners.listeners,
     "sessions": sessions.sessions,
     "elections": lambda _: elections.elections(),
     "consensus": lambda _: consensus.consensus(),
 }
-ONCE = ("elections", "consensus")
+ONCE = ("elections", "verdicts", "consensus")
 """These repeat what they measure, so by default they run once."""
 LONG = (
     *ONCE,

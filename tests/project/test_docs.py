@@ -21,7 +21,7 @@ import pytest
 
 import coordq
 from coordq import errors
-from coordq.engine import agent_keys, bus_keys, keys
+from coordq.engine import agent_keys, bus_keys, keys, verdict_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
 from coordq.work.handlers import type_codec
 from coordq.work.task import NEXT, TERMINAL
@@ -336,6 +336,7 @@ def key_table() -> str:
     functions = [
         *inspect.getmembers(keys, inspect.isfunction),
         *inspect.getmembers(bus_keys, inspect.isfunction),
+        *inspect.getmembers(verdict_keys, inspect.isfunction),
         *inspect.getmembers(agent_keys, inspect.isfunction),
     ]
     for name, function in functions:

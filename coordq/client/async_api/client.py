@@ -33,6 +33,7 @@ from coordq.work.queue import NamespaceStats
 if TYPE_CHECKING:
     from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
     from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
+    from coordq.client.async_api.coordination.verdicts import AsyncVerdictsAPI
 
 
 class AsyncClient(AsyncAPIBase):
@@ -47,7 +48,7 @@ class AsyncClient(AsyncAPIBase):
         self.engine = engine
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
-        self.tasks = AsyncTasksAPI(engine)
+        self.tasks = AsyncTasksAPI(engine, lambda: self.verdicts)
         self.queues = AsyncQueuesAPI(engine)
         self.dead_letters = AsyncDeadLettersAPI(engine)
         self.workers = AsyncWorkersAPI(engine)
@@ -95,6 +96,13 @@ class AsyncClient(AsyncAPIBase):
         from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
 
         return AsyncJudgesAPI(self.consensus, self._namespace)
+
+    @cached_property
+    def verdicts(self) -> AsyncVerdictsAPI:
+        """Verified results of tasks with a quorum, the records of judges, and evidence."""
+        from coordq.client.async_api.coordination.verdicts import AsyncVerdictsAPI
+
+        return AsyncVerdictsAPI(self._engine, self.judges)
 
     async def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import uuid4
 
 from coordq.blocking_waits import check_may_wait
@@ -18,14 +18,19 @@ from coordq.client.async_api.progress_poller import AsyncProgressPoller
 from coordq.client.completion import TASKS
 from coordq.client.operations import approvals, dead_letters, dependencies, explain, follow, tasks
 from coordq.client.result import result_of
-from coordq.client.task_builder import Item, TaskBuilder
+from coordq.client.task_builder import Item, TaskBuilder, split_item
 from coordq.engine.async_engine import AsyncEngine
 from coordq.number_validation import whole
 from coordq.work import claim, enqueue, queries
 from coordq.work.cancel import Cancellation
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
+from coordq.work.flow.builtin_names import VERDICT
 from coordq.work.task import Task, TaskState
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.coordination.verdicts import AsyncVerdictsAPI
+    from coordq.work.verdicts.verdict import VerdictRequest
 
 R = TypeVar("R")
 
@@ -64,11 +69,28 @@ class AsyncTaskHandle(Generic[R]):
         return f"AsyncTaskHandle({self.id!r})"
 
 
+class AsyncVerdictHandle(AsyncTaskHandle[Any]):
+    """A task with a quorum. It keeps its request, since a worker can rewrite the one in Redis."""
+
+    __slots__ = ("_asked",)
+
+    def __init__(
+        self, tasks: AsyncTasksAPI, enqueued: EnqueueResult, asked: VerdictRequest
+    ) -> None:
+        super().__init__(tasks, enqueued)
+        self._asked = asked
+
+    async def result(self, timeout: float | None = None) -> Any:
+        """Waits for the Verdict. Raises InvalidCertificate unless it answers the request."""
+        return await self._tasks._verdict(self.id, self._asked, timeout)  # noqa: SLF001 - ours
+
+
 class AsyncTasksAPI(AsyncAPIBase):
     """The tasks of a namespace."""
 
-    def __init__(self, engine: AsyncEngine) -> None:
+    def __init__(self, engine: AsyncEngine, verdicts: Callable[[], AsyncVerdictsAPI]) -> None:
         super().__init__(engine)
+        self._verdicts = verdicts
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: AsyncBatcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
@@ -85,12 +107,26 @@ class AsyncTasksAPI(AsyncAPIBase):
             cancelled, this task is cancelled. To pass results on, use `client.flows`.
 
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
-        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`.
+        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`. With a
+        quorum also JudgeNotFound and TooFewJudges.
         """
+        asked = await self._check_quorum((name, args), options) if "quorum" in options else None
         if dependencies.OPTION in options:
-            return AsyncTaskHandle(self, await self._enqueue_after(name, args, options))
-        request = self._builder.build(name, args, options)
-        return AsyncTaskHandle(self, await self._enqueue(request))
+            enqueued = await self._enqueue_after(name, args, options)
+        else:
+            enqueued = await self._enqueue(self._builder.build(name, args, options))
+        if asked is None:
+            return AsyncTaskHandle(self, enqueued)
+        return AsyncVerdictHandle(self, enqueued, asked)
+
+    async def _check_quorum(self, item: Item, shared: Mapping[str, Any]) -> VerdictRequest | None:
+        """Returns what a task asks of judges; None if it has no quorum."""
+        name, args, own = split_item(item)
+        options = {**shared, **own}
+        options.pop(dependencies.OPTION, None)
+        if options.get("quorum") is None:
+            return None
+        return await self._verdicts().check_request(self._builder.build(name, args, options))
 
     async def _enqueue_after(
         self, name: str, args: Mapping[str, Any] | None, options: dict[str, Any]
@@ -128,17 +164,30 @@ class AsyncTasksAPI(AsyncAPIBase):
         errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
         confirmed. `depends_on` holds for all items.
         """
+        asked: dict[int, VerdictRequest | None] = {}
         if dependencies.OPTION in options:
+            items = builtins.list(items) if isinstance(items, Iterable) else items
+            for at, item in enumerate(items if isinstance(items, builtins.list) else ()):
+                asked[at] = await self._check_quorum(item, options)
             results = await self._enqueue_many_after(items, options)
         else:
             requests = self._builder.build_many(items, options)
+            for at, request in enumerate(requests):
+                if request.template.spec.name == VERDICT:
+                    asked[at] = await self._verdicts().check_request(request)
             batches = tasks.batches(requests, self._shards)
             replies = await self._engine.run_many(tasks.batch_calls(requests, batches))
             results = await self._run(
                 tasks.collect_results(self._namespace, self._shards, requests, batches, replies)
             )
         enqueue.check_replicated(results)
-        return [AsyncTaskHandle(self, result) for result in results]
+        handles: builtins.list[AsyncTaskHandle[Any]] = [
+            AsyncTaskHandle(self, one) for one in results
+        ]
+        for at, one in asked.items():
+            if one is not None:
+                handles[at] = AsyncVerdictHandle(self, results[at], one)
+        return handles
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -159,9 +208,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
         check_may_wait(self._namespace, "task", repr(name))
-        if dependencies.OPTION in options:
-            enqueued = await self._enqueue_after(name, args, options)
-            return await self.result(enqueued.id, timeout=limit)
+        if dependencies.OPTION in options or "quorum" in options:
+            handle = await self.enqueue(name, args, **options)
+            return await handle.result(limit)
         mailbox = self._completions.get().mailbox
         request = self._builder.build(name, args, options, mailbox=mailbox)
         with self._completions.get().expect(request.id) as wait:
@@ -173,11 +222,18 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def result(self, task_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None: without limit.
 
+        The result of a task with a quorum is that of `client.verdicts.get`.
         Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
         """
         queries.check_task_id(task_id)
         limit = arguments.timeout("timeout", timeout)
-        return result_of(await self._completions.get().wait(task_id, limit))
+        task = await self._completions.get().wait(task_id, limit)
+        result = result_of(task)
+        return await self._verdicts().get(task_id) if task.name == VERDICT else result
+
+    async def _verdict(self, task_id: str, asked: VerdictRequest, timeout: float | None) -> Any:
+        task = await self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        return await self._verdicts().check_result(result_of(task), asked, task_id)
 
     # -- look ----------------------------------------------------------------------------------
 

@@ -34,6 +34,7 @@ from coordq.work.queue import NamespaceStats
 if TYPE_CHECKING:
     from coordq.client.sync_api.coordination.consensus import ConsensusAPI
     from coordq.client.sync_api.coordination.judges import JudgesAPI
+    from coordq.client.sync_api.coordination.verdicts import VerdictsAPI
 
 
 class Client(APIBase):
@@ -48,7 +49,7 @@ class Client(APIBase):
         self.engine = engine
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
-        self.tasks = TasksAPI(engine)
+        self.tasks = TasksAPI(engine, lambda: self.verdicts)
         self.queues = QueuesAPI(engine)
         self.dead_letters = DeadLettersAPI(engine)
         self.workers = WorkersAPI(engine)
@@ -96,6 +97,13 @@ class Client(APIBase):
         from coordq.client.sync_api.coordination.judges import JudgesAPI
 
         return JudgesAPI(self.consensus, self._namespace)
+
+    @cached_property
+    def verdicts(self) -> VerdictsAPI:
+        """Verified results of tasks with a quorum, the records of judges, and evidence."""
+        from coordq.client.sync_api.coordination.verdicts import VerdictsAPI
+
+        return VerdictsAPI(self._engine, self.judges)
 
     def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""

@@ -4,9 +4,9 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from uuid import uuid4
 
 from coordq.blocking_waits import check_may_wait
@@ -19,14 +19,19 @@ from coordq.client.sync_api.batcher import Batcher
 from coordq.client.sync_api.completion_waiter import CompletionWaiter
 from coordq.client.sync_api.concurrency import per_loop
 from coordq.client.sync_api.progress_poller import ProgressPoller
-from coordq.client.task_builder import Item, TaskBuilder
+from coordq.client.task_builder import Item, TaskBuilder, split_item
 from coordq.engine.sync_engine import Engine
 from coordq.number_validation import whole
 from coordq.work import claim, enqueue, queries
 from coordq.work.cancel import Cancellation
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
+from coordq.work.flow.builtin_names import VERDICT
 from coordq.work.task import Task, TaskState
+
+if TYPE_CHECKING:
+    from coordq.client.sync_api.coordination.verdicts import VerdictsAPI
+    from coordq.work.verdicts.verdict import VerdictRequest
 
 R = TypeVar("R")
 
@@ -65,11 +70,26 @@ class TaskHandle(Generic[R]):
         return f"TaskHandle({self.id!r})"
 
 
+class VerdictHandle(TaskHandle[Any]):
+    """A task with a quorum. It keeps its request, since a worker can rewrite the one in Redis."""
+
+    __slots__ = ("_asked",)
+
+    def __init__(self, tasks: TasksAPI, enqueued: EnqueueResult, asked: VerdictRequest) -> None:
+        super().__init__(tasks, enqueued)
+        self._asked = asked
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Waits for the Verdict. Raises InvalidCertificate unless it answers the request."""
+        return self._tasks._verdict(self.id, self._asked, timeout)  # noqa: SLF001 - ours
+
+
 class TasksAPI(APIBase):
     """The tasks of a namespace."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, verdicts: Callable[[], VerdictsAPI]) -> None:
         super().__init__(engine)
+        self._verdicts = verdicts
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: Batcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
@@ -86,12 +106,26 @@ class TasksAPI(APIBase):
             cancelled, this task is cancelled. To pass results on, use `client.flows`.
 
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
-        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`.
+        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`. With a
+        quorum also JudgeNotFound and TooFewJudges.
         """
+        asked = self._check_quorum((name, args), options) if "quorum" in options else None
         if dependencies.OPTION in options:
-            return TaskHandle(self, self._enqueue_after(name, args, options))
-        request = self._builder.build(name, args, options)
-        return TaskHandle(self, self._enqueue(request))
+            enqueued = self._enqueue_after(name, args, options)
+        else:
+            enqueued = self._enqueue(self._builder.build(name, args, options))
+        if asked is None:
+            return TaskHandle(self, enqueued)
+        return VerdictHandle(self, enqueued, asked)
+
+    def _check_quorum(self, item: Item, shared: Mapping[str, Any]) -> VerdictRequest | None:
+        """Returns what a task asks of judges; None if it has no quorum."""
+        name, args, own = split_item(item)
+        options = {**shared, **own}
+        options.pop(dependencies.OPTION, None)
+        if options.get("quorum") is None:
+            return None
+        return self._verdicts().check_request(self._builder.build(name, args, options))
 
     def _enqueue_after(
         self, name: str, args: Mapping[str, Any] | None, options: dict[str, Any]
@@ -127,17 +161,28 @@ class TasksAPI(APIBase):
         errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
         confirmed. `depends_on` holds for all items.
         """
+        asked: dict[int, VerdictRequest | None] = {}
         if dependencies.OPTION in options:
+            items = builtins.list(items) if isinstance(items, Iterable) else items
+            for at, item in enumerate(items if isinstance(items, builtins.list) else ()):
+                asked[at] = self._check_quorum(item, options)
             results = self._enqueue_many_after(items, options)
         else:
             requests = self._builder.build_many(items, options)
+            for at, request in enumerate(requests):
+                if request.template.spec.name == VERDICT:
+                    asked[at] = self._verdicts().check_request(request)
             batches = tasks.batches(requests, self._shards)
             replies = self._engine.run_many(tasks.batch_calls(requests, batches))
             results = self._run(
                 tasks.collect_results(self._namespace, self._shards, requests, batches, replies)
             )
         enqueue.check_replicated(results)
-        return [TaskHandle(self, result) for result in results]
+        handles: builtins.list[TaskHandle[Any]] = [TaskHandle(self, one) for one in results]
+        for at, one in asked.items():
+            if one is not None:
+                handles[at] = VerdictHandle(self, results[at], one)
+        return handles
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -158,9 +203,9 @@ class TasksAPI(APIBase):
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
         check_may_wait(self._namespace, "task", repr(name))
-        if dependencies.OPTION in options:
-            enqueued = self._enqueue_after(name, args, options)
-            return self.result(enqueued.id, timeout=limit)
+        if dependencies.OPTION in options or "quorum" in options:
+            handle = self.enqueue(name, args, **options)
+            return handle.result(limit)
         mailbox = self._completions.get().mailbox
         request = self._builder.build(name, args, options, mailbox=mailbox)
         with self._completions.get().expect(request.id) as wait:
@@ -172,11 +217,18 @@ class TasksAPI(APIBase):
     def result(self, task_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None: without limit.
 
+        The result of a task with a quorum is that of `client.verdicts.get`.
         Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
         """
         queries.check_task_id(task_id)
         limit = arguments.timeout("timeout", timeout)
-        return result_of(self._completions.get().wait(task_id, limit))
+        task = self._completions.get().wait(task_id, limit)
+        result = result_of(task)
+        return self._verdicts().get(task_id) if task.name == VERDICT else result
+
+    def _verdict(self, task_id: str, asked: VerdictRequest, timeout: float | None) -> Any:
+        task = self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        return self._verdicts().check_result(result_of(task), asked, task_id)
 
     # -- look ----------------------------------------------------------------------------------
 

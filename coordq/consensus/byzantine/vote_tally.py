@@ -106,7 +106,7 @@ class VoteTally:
         ) and all(map(self._is_authentic, prepares))
 
     @property
-    def heard_all(self) -> bool:
+    def all_voted(self) -> bool:
         """Whether something valid came from every judge."""
         return len(self._heard) == len(self.decision.judges)
 

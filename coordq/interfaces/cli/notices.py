@@ -14,6 +14,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.task_arguments import parse_value
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import json_text
+from coordq.work.flow.builtin_names import VERDICT
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
@@ -57,7 +58,8 @@ def explaining_wait(cli: GlobalOptions, explain: Explain, subject: str) -> Itera
 def why_task_waits(client: Client, task_id: str) -> str:
     """Returns why a task is not running; "" if it runs or has ended."""
     task = client.tasks.get(task_id)
-    if task.state.ended or (task.state == "running" and (task.lease_left_ms or 0) > 0):
+    runs = task.state == "running" and (task.lease_left_ms or 0) > 0
+    if task.state.ended or (runs and not (task.name == VERDICT and task.progress)):
         return ""
     return client.tasks.why(task_id)
 

@@ -14,6 +14,14 @@ _PLURALS: Final = {
     "after": "depends_on",
 }
 """Repeatable options, and the arguments for all their values."""
+_QUORUM: Final = {
+    "quorum": "agree",
+    "faults": "faults",
+    "quorum_group": "group",
+    "quorum_timeout": "timeout",
+    "view_timeout": "view_timeout",
+}
+"""Options, and the fields of the Quorum that any of them asks for."""
 
 
 def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
@@ -21,6 +29,8 @@ def to_options(chosen: dict[str, Any]) -> dict[str, Any]:
     options = {
         _PLURALS.get(name, name): value for name, value in chosen.items() if value not in {None, ()}
     }
+    if quorum := {field: options.pop(name) for name, field in _QUORUM.items() if name in options}:
+        options["quorum"] = quorum
     if "headers" in options:
         options["headers"] = dict(options["headers"])
     if "backoff" in options:

@@ -82,6 +82,10 @@ SECTIONS: Final[Sections] = {
             "coordination.judges",
             "Admit and run the agents that sign verdicts, and check their signatures.",
         ),
+        "verdicts": CommandSpec(
+            "coordination.verdicts", "Show verdicts, records of judges, and evidence."
+        ),
+        "acl": CommandSpec("coordination.acl", "Print Redis users with few rights."),
     },
     "Tools": {
         "init": CommandSpec("system.init_completion_version", "Create a project with workers."),

@@ -32,6 +32,15 @@ execution_options = option_group(
     option("--limit NAME[:KEY]", "A limit that the task counts against.", multiple=True),
     option("--cost UNITS", "Units it uses of a budget. Default: 1.", type=float),
     option("--header", "Metadata for the handler.", multiple=True, type=PAIR),
+    option(
+        "--quorum",
+        "Let judges decide it: by equal answers, or by judging one answer.",
+        choices=("equal", "judge"),
+    ),
+    option("--faults N", "How many judges may lie. Default: as their list says.", type=int),
+    option("--quorum-group NAME", "The list of judges. Default: the one named default."),
+    option("--quorum-timeout", "Time limit of the judges. Default: 10m.", type=DURATION),
+    option("--view-timeout", "Time until the next judge answers. Default: 30s.", type=DURATION),
 )
 """Options for tasks and schedules; `to_options` converts them."""
 enqueue_options = option_group(

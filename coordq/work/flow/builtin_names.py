@@ -12,5 +12,7 @@ EXPAND: Final = "coordq.expand"
 """Creates the tasks of a map over a result."""
 SYNTHESIZE: Final = "coordq.synthesize"
 """Compares the answers of several tasks."""
-BUILTIN: Final = (EXPAND, SYNTHESIZE)
+VERDICT: Final = "coordq.verdict"
+"""Asks judges to decide a task with the option `quorum`, and collects their signatures."""
+BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT)
 """Tasks that every worker can run, whatever handlers it has loaded."""

@@ -39,7 +39,7 @@ A = TypeVar("A")
 F = TypeVar("F", bound=Callable[..., Any])
 
 # Options of a single task, not of all tasks with one name.
-_NOT_ALLOWED: Final = ("id", "at")
+_NOT_ALLOWED: Final = ("id", "at", "quorum")
 
 
 class Agent:
@@ -96,6 +96,8 @@ class Agent:
         self.dependencies: tuple[Dependency, ...] = _check_list(name, "dependencies", dependencies)
         self.handlers: dict[str, Handler] = {}
         """Handlers of tasks, by task name."""
+        self.judge_handlers: dict[str, Handler] = {}
+        """Handlers that judge the answers of others, by task name."""
         self.listeners: dict[str, Listener] = {}
         """Handlers of messages, by name: `@<agent>.<function>`."""
         self.schedules: dict[str, DeclaredSchedule] = {}
@@ -214,6 +216,45 @@ class Agent:
             return make()
         except InvalidInput as error:
             raise InvalidAgent(f"agent {self.name!r}, task {task!r}: {error}", task=task) from error
+
+    def judge(self, task: str, /, *, timeout: float | timedelta = 0) -> Callable[[F], F]:
+        """Judge another agent's answer to a task with `Quorum(agree="judge")`.
+
+            @agent.judge("review")
+            async def is_sound(patch: str, answer: str) -> bool: ...
+
+        The function gets the task's arguments and the proposed `answer`, which a liar may have
+        written. Only True accepts it. Any other result rejects it, and so do an exception and an
+        answer that does not fit the type hint. Only `coordq judges run` calls it.
+
+        task: the name of a task that this agent has defined before.
+        timeout: seconds after which the answer counts as rejected; 0: none.
+
+        Returns the function unchanged. Raises InvalidAgent.
+        """
+        where, frame = f"agent {self.name!r}", inspect.currentframe()
+        if not isinstance(task, str) or task not in self.handlers:
+            raise InvalidAgent(
+                f"{where} has no task {task!r:.80} to judge: define it first, since every judge "
+                'may have to answer, and name it as in @agent.judge("review").'
+            )
+        if "answer" in inspect.signature(self.handlers[task].fn).parameters:
+            raise InvalidAgent(f"{where}: rename the parameter `answer` of task {task!r}.")
+        options = self._check_options(task, lambda: DEFAULTS.merge(timeout=timeout))
+
+        def define(fn: F) -> F:
+            _check_function(self, fn, "judge handler")
+            if task in self.judge_handlers:
+                raise InvalidAgent(f"{where} has a judge handler for {task!r} already.")
+            if "answer" not in inspect.signature(fn).parameters:
+                raise InvalidAgent(f"{where}: {fn.__name__!r} needs a parameter `answer`.")
+            names = _local_names(fn, frame, bare=False)
+            self.judge_handlers[task] = Handler(
+                self, fn, name=f"@judge.{task}", options=options, names=names
+            )
+            return fn
+
+        return define
 
     def on(
         self,

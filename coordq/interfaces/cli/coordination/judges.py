@@ -1,16 +1,18 @@
-"""`coordq judges`: keys, the list of judges, and offline checks. None of these needs Redis."""
+"""`coordq judges`: running a judge; and without Redis keys, the list, and offline checks."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
 from coordq import settings
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
-from coordq.interfaces.cli.coordination.consensus_option import consensus_option
+from coordq.interfaces.cli.coordination.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.shared_options import log_options
 from coordq.interfaces.views.table import Column, Row, print_table, print_text
 
 if TYPE_CHECKING:
@@ -70,6 +72,55 @@ def _summary(judges: JudgeList) -> str:
         f"Version {judges.version} of the group {judges.group}: {len(judges.active)} admitted, "
         f"{3 * judges.faults + 1} needed."
     )
+
+
+@judges_command.command("run")
+@click.argument("targets", nargs=-1, required=True, metavar="TARGET...")
+@option("--key PATH", "The file with this judge's private key.", required=True)
+@option("--journal PATH", "The file for what it has signed. Default: beside the key.")
+@option("--concurrency N", "Tasks at once.", type=click.IntRange(1, 10_000), default=16)
+@_read_options
+@log_options
+def judges_run(cli: GlobalOptions, *, key: str, **options: Any) -> None:
+    """Run a judge with the agents in a file, folder or module.
+
+    It is no worker, and needs only the Redis user that `coordq acl judge` prints. Run one process
+    for each key, and keep its journal: without it the judge may contradict what it has signed.
+    """
+    _run_judges(cli, [Path(key)], **options)
+
+
+@judges_command.command("dev")
+@click.argument("targets", nargs=-1, required=True, metavar="TARGET...")
+@log_options
+def judges_dev(cli: GlobalOptions, **options: Any) -> None:
+    """Run four judges in one process, to try verdicts out.
+
+    It writes their list to COORDQ_JUDGES_FILE, and their keys beside it. Judges of one owner
+    protect against nobody.
+    """
+    from coordq.engine.redis_url import parse
+    from coordq.runtime.verdicts.start import set_up_dev_judges
+
+    if (file := settings.get("JUDGES_FILE")) is None:
+        raise click.UsageError(
+            "Callers, workers and judges need the list: export COORDQ_JUDGES_FILE=judges.json"
+        )
+    namespace = parse(cli.url, namespace=cli.namespace).namespace
+    _run_judges(cli, set_up_dev_judges(Path(file).expanduser(), namespace), **options)
+
+
+def _run_judges(
+    cli: GlobalOptions, keys: list[Path], *, log_format: Any, log_level: str, **options: Any
+) -> None:
+    from coordq.engine.redis_url import parse
+    from coordq.runtime.logs import configure
+    from coordq.runtime.verdicts.start import JudgeSettings, run_judges
+
+    who = keys[0].stem if len(keys) == 1 else "dev"
+    configure(who, form=log_format, level=log_level, everything=False, role="judge")
+    address = parse(cli.url, namespace=cli.namespace)
+    run_judges(JudgeSettings(address, consensus=consensus_url(cli), **options), keys)
 
 
 @judges_command.command("key")

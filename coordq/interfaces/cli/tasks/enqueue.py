@@ -14,7 +14,7 @@ from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.task_options import arguments_options, enqueue_options, execution_options
 from coordq.interfaces.views.table import print_text
-from coordq.interfaces.views.text_format import value_text
+from coordq.interfaces.views.verdict import result_lines
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -77,7 +77,7 @@ def enqueue_command(
     if wait or wait_timeout is not None:
         with explaining_wait(cli, why_task_waits, handle.id):
             result = handle.result(wait_timeout)
-        cli.print({**answer, "result": result}, *value_text(result).split("\n"))
+        cli.print({**answer, "result": result}, *result_lines(result))
         return
     if not handle.created and not cli.json:
         print_text("coordq: a task with this key or id exists already; this is its id.", err=True)

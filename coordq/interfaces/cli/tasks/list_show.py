@@ -21,6 +21,7 @@ from coordq.interfaces.views.table import (
 )
 from coordq.interfaces.views.tasks import TASK_COLUMNS, error_line, task_fields, task_rows
 from coordq.interfaces.views.text_format import printable, value_text
+from coordq.interfaces.views.verdict import result_lines
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
@@ -136,7 +137,7 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
         explaining_wait(cli, why_task_waits, task_id),
     ):
         result = cli.client.tasks.result(task_id, timeout=timeout)
-    cli.print({"id": task_id, "result": result}, *value_text(result).split("\n"))
+    cli.print({"id": task_id, "result": result}, *result_lines(result))
 
 
 @click.command("why", cls=CLICommand)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from coordq.ids import child_id
-from coordq.work.flow.builtin_names import EXPAND, RESERVED, SYNTHESIZE
+from coordq.work.flow.builtin_names import EXPAND, RESERVED, SYNTHESIZE, VERDICT
 from coordq.work.flow.topological_sort import layers, ordered
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ SIGNS: Final[Mapping[str, str]] = {
     "gone": "?",
 }
 """Each state in one character."""
-_BUILTIN: Final = {EXPAND: "map", SYNTHESIZE: "synthesis"}
+_BUILTIN: Final = {EXPAND: "map", SYNTHESIZE: "synthesis", VERDICT: "verdict"}
 """What built-in tasks are called in pictures."""
 _STATE_ORDER: Final = (
     "failed",

@@ -1,0 +1,39 @@
+"""The Redis user of a judge: it appends to its own stream, and reads those of its group."""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Final
+
+from coordq.engine import keys, verdict_keys
+from coordq.errors import ServerTooOld
+from coordq.names import check_name
+
+_FIRST_MAJOR_VERSION: Final = 7
+_COMMANDS: Final = ("xadd", "xread", "xrange", "time", "select", "client|setname", "cluster|slots")
+
+
+def judge_acl(
+    name: str, *, namespace: str, group: str, password: str, server_version: str
+) -> list[str]:
+    """Returns the words of the ACL SETUSER command; it has only a hash of the password.
+
+    Raises InvalidName, ServerTooOld.
+    """
+    check_name("judge", name)
+    check_name("group", group)
+    if int(server_version.partition(".")[0]) < _FIRST_MAJOR_VERSION:
+        raise ServerTooOld(
+            f"Redis {server_version} cannot let a user read a key without letting it write there, "
+            "so a judge could erase the messages of the others. Use Redis 7 or newer, or Valkey.",
+            version=server_version,
+        )
+    root = keys.root(namespace, 0)
+    return [
+        *("ACL", "SETUSER", f"judge+{namespace}+{group}+{name}", "reset", "resetchannels", "on"),
+        f"#{sha256(password.encode()).hexdigest()}",
+        f"%R~{verdict_keys.verdict_requests(root, group)}",
+        f"%R~{verdict_keys.judge_stream(root, group, '*')}",
+        f"~{verdict_keys.judge_stream(root, group, name)}",
+        *(f"+{command}" for command in _COMMANDS),
+    ]

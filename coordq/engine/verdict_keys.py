@@ -1,0 +1,33 @@
+"""The Redis keys of verdicts, on shard 0; see `keys.py`. No name contains a slash."""
+
+from __future__ import annotations
+
+
+def verdict_requests(root: str, group: str) -> str:
+    """Decisions that workers ask judges for: STREAM, trimmed by age, expires; shard 0 only."""
+    return f"{root}verdict-requests:{group}"
+
+
+def judge_stream(root: str, group: str, name: str) -> str:
+    """The signed messages of one judge: STREAM, trimmed by age, expires; shard 0 only."""
+    return f"{root}judge-stream:{group}/{name}"
+
+
+def verdict_decision(root: str, task_id: str, version: int) -> str:
+    """The decision that a task asks of a version of the list: STRING, expires; shard 0 only."""
+    return f"{root}verdict-decision:{task_id}:{version}"
+
+
+def verdict_dissent(root: str, decision_id: str) -> str:
+    """All dissent of a decision that was recorded: STRING, JSON, expires; shard 0 only."""
+    return f"{root}verdict-dissent:{decision_id}"
+
+
+def judge_records(root: str, group: str) -> str:
+    """Counters of judges: HASH of `<judge> <counter>`, expires; shard 0 only."""
+    return f"{root}judge-records:{group}"
+
+
+def judge_evidence(root: str, group: str) -> str:
+    """The latest evidence against each judge: HASH, expires; shard 0 only."""
+    return f"{root}judge-evidence:{group}"

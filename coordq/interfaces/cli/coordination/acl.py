@@ -1,0 +1,38 @@
+"""`coordq acl`: Redis users with few rights."""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+
+import click
+
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.views.table import print_text
+
+acl_command = CLIGroup("acl", help="Print Redis users with few rights.")
+
+
+@acl_command.command("judge")
+@click.argument("name")
+@option("--group NAME", "The list of judges. Default: the one named default.", default="default")
+def acl_judge(cli: GlobalOptions, *, name: str, group: str) -> None:
+    """Print the command that makes the Redis user of a judge; pipe it into redis-cli.
+
+    The user appends to its own stream, and reads the requests and the streams of its group. Its
+    new random password is printed once, to stderr. Users are not replicated: run the command on
+    every server, and keep it with ACL SAVE or CONFIG REWRITE. Needs Redis 7 or Valkey.
+    """
+    from coordq.engine.judge_acl import judge_acl
+    from coordq.engine.schema import read_info
+
+    client, password = cli.client, secrets.token_hex(24)
+    version = read_info(client.engine.execute(0, "INFO")).get("redis_version", "0")
+    words = judge_acl(
+        name, namespace=client.namespace, group=group, password=password, server_version=version
+    )
+    cli.print({"user": words[2], "password": password, "command": words}, shlex.join(words))
+    if not cli.json:
+        url = f"redis://{words[2].replace(':', '%3A')}:{password}@HOST:PORT?ns={client.namespace}"
+        print_text(f"coordq: give only {name} this address: COORDQ_URL='{url}'", err=True)

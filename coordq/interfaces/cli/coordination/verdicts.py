@@ -1,0 +1,85 @@
+"""`coordq verdicts`: what judges have decided, and how each has behaved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from coordq.errors import InvalidOption
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.coordination.consensus_option import consensus_option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.views.table import Column, Row
+from coordq.interfaces.views.verdict import verdict_fields
+
+_COUNTERS: Final = ("signed", "missed", "late", "bad_signatures", "equivocations")
+_RECORD_COLUMNS: Final = (
+    Column("Judge"),
+    *(Column(name.replace("_", " ").capitalize(), right=True) for name in _COUNTERS),
+    Column("Agreement (95 % interval)"),
+)
+_group_option = option(
+    "--group NAME", "The list of judges. Default: the one named default.", default="default"
+)
+
+verdicts_command = CLIGroup("verdicts", help="Show verdicts, records of judges, and evidence.")
+
+
+@verdicts_command.command("show")
+@click.argument("task_id", metavar="ID")
+@option("--certificate FILE", "Save the certificate, for `coordq judges verify`.")
+@consensus_option
+def verdicts_show(cli: GlobalOptions, *, task_id: str, certificate: str | None) -> None:
+    """Verify the verdict of a task, and show it with its judges and their dissent."""
+    verdict = cli.client.verdicts.get(task_id)
+    if certificate:
+        _save(Path(certificate), verdict.certificate.encode())
+    cli.print_fields(verdict, verdict_fields)
+
+
+@verdicts_command.command("records")
+@_group_option
+@consensus_option
+def verdicts_records(cli: GlobalOptions, *, group: str) -> None:
+    """Show how each judge has behaved.
+
+    Late votes are normal, since a verdict waits only for a quorum. Dissent excludes nobody.
+    """
+    records = cli.client.verdicts.records(group)
+    listed = [{"judge": name, **record.to_json()} for name, record in records.items()]
+    cli.print_table(listed, _RECORD_COLUMNS, _record_rows, empty="The list has no judges.")
+
+
+def _record_rows(records: Iterable[dict[str, Any]]) -> Iterable[Row]:
+    for one in records:
+        share, (low, high) = one["agreement"], one["agreement_interval"]
+        agreement = "" if share is None else f"{share:.0%} ({low:.0%} to {high:.0%})"
+        yield (one["judge"], *(str(one[name]) for name in _COUNTERS), agreement)
+
+
+@verdicts_command.command("evidence")
+@option("--save FOLDER", "Write NAME.evidence for each judge, for `coordq judges exclude`.")
+@_group_option
+@consensus_option
+def verdicts_evidence(cli: GlobalOptions, *, save: str | None, group: str) -> None:
+    """List the judges that signed contradicting votes."""
+    found = cli.client.verdicts.evidence(group)
+    if save:
+        for one in found:
+            _save(Path(save, f"{one.judge}.evidence"), one.encode())
+    cli.print_table(
+        found,
+        (Column("Judge"), Column("List version", right=True), Column("Decision", truncate=True)),
+        lambda listed: ((one.judge, str(one.list_version), one.decision_id) for one in listed),
+        empty="There is no evidence against any judge.",
+    )
+
+
+def _save(path: Path, data: bytes) -> None:
+    try:
+        path.write_bytes(data)
+    except OSError as error:
+        raise InvalidOption(f"{path} was not written: {error.strerror}. Name another.") from error

@@ -1,0 +1,113 @@
+"""What a judge has signed, on its own disk: after a restart it signs nothing that contradicts it.
+
+It is not in Redis, where whoever deleted it could make an honest judge equivocate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import threading
+from pathlib import Path
+from typing import Final
+
+from coordq.errors import Conflict, InvalidSetting
+
+_SET_UP: Final = """
+PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA journal_mode = WAL;
+PRAGMA synchronous = FULL;
+PRAGMA fullfsync = ON;
+BEGIN EXCLUSIVE;
+CREATE TABLE IF NOT EXISTS records (decision TEXT, expires_ms INTEGER, record BLOB);
+CREATE INDEX IF NOT EXISTS by_expiry ON records (expires_ms);
+CREATE TABLE IF NOT EXISTS state (name TEXT PRIMARY KEY, value);
+COMMIT;
+"""
+_SET_STATE: Final = "INSERT OR REPLACE INTO state VALUES (?, ?)"
+
+
+class JudgeJournal:
+    """An SQLite file that one process holds. Raises Conflict, InvalidSetting.
+
+    After an sqlite3.Error of any method the judge must end.
+    """
+
+    def __init__(self, path: Path) -> None:
+        try:
+            path.touch(0o600)
+            self._file = sqlite3.connect(path, timeout=0, check_same_thread=False)
+            try:
+                self._file.executescript(_SET_UP)
+                state = dict(self._file.execute("SELECT name, value FROM state"))
+                self._expiries = dict(
+                    self._file.execute("SELECT decision, expires_ms FROM records")
+                )
+            except sqlite3.Error:
+                self._file.close()
+                raise
+        except (sqlite3.Error, OSError) as error:
+            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY:
+                raise Conflict(
+                    f"Another judge uses the journal {path}. Stop it first: two processes with "
+                    "one key would sign contradicting messages."
+                ) from error
+            raise InvalidSetting(
+                f"The journal {path} cannot be used: {error}. Name a writable file with --journal; "
+                "replace a damaged one only when all open decisions have timed out."
+            ) from error
+        self.judge_list: bytes | None = state.get("judge_list")
+        """The newest list of judges that the judge had seen when the journal was opened."""
+        self.deleted_until_ms: int = state.get("deleted_until_ms", 0)
+        """Decisions that expire until then must be refused, even if the clock was set back."""
+        self._pending: list[tuple[str, int, bytes]] = []
+        self._lock = asyncio.Lock()
+        self._in_use = threading.Lock()
+
+    def add(self, decision_id: str, expires_ms: int, record: bytes) -> None:
+        """Adds a record, which is durable after the next `commit`."""
+        self._expiries[decision_id] = expires_ms
+        self._pending.append((decision_id, expires_ms, record))
+
+    async def commit(self) -> None:
+        """Makes all added records durable, with one fsync."""
+        async with self._lock:
+            if rows := self._pending[:]:
+                await asyncio.to_thread(self._write, "INSERT INTO records VALUES (?, ?, ?)", *rows)
+                del self._pending[: len(rows)]
+
+    async def read(self, decision_id: str) -> list[bytes]:
+        """Returns the records of a decision, oldest first."""
+        if (expires_ms := self._expiries.get(decision_id)) is None:
+            return []
+        await self.commit()
+        query = "SELECT record FROM records WHERE expires_ms = ? AND decision = ? ORDER BY rowid"
+        async with self._lock:
+            return [record for (record,) in self._file.execute(query, (expires_ms, decision_id))]
+
+    async def save_judge_list(self, encoded: bytes) -> None:
+        """Keeps a list of judges, so that no older one is accepted after a restart."""
+        async with self._lock:
+            await asyncio.to_thread(self._write, _SET_STATE, ("judge_list", encoded))
+
+    async def delete_expired(self, now_ms: int) -> None:
+        """Deletes the records of decisions that have expired."""
+        expired = [
+            self._expiries.pop(one) for one, ms in list(self._expiries.items()) if ms < now_ms
+        ]
+        if not expired:
+            return
+        until_ms = self.deleted_until_ms = max(self.deleted_until_ms, *expired)
+        async with self._lock:
+            await asyncio.to_thread(self._write, _SET_STATE, ("deleted_until_ms", until_ms))
+            delete = "DELETE FROM records WHERE expires_ms <= ?"
+            await asyncio.to_thread(self._write, delete, (until_ms,))
+
+    def _write(self, statement: str, *rows: tuple[object, ...]) -> None:
+        with self._in_use, self._file:
+            self._file.executemany(statement, rows)
+
+    def close(self) -> None:
+        """Releases the file, after the write of a cancelled call has ended."""
+        with self._in_use:
+            self._file.close()

@@ -1,0 +1,1 @@
+"""Tasks that judges decide: the option, the result, and what Redis keeps about judges."""
