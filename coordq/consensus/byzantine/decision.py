@@ -56,7 +56,7 @@ class Decision:
             )
         least = 3 * self.judge_list.faults + 1
         active = {judge.name for judge in self.judge_list.active}
-        if self.mode not in {"equal", "judge"}:
+        if str(self.mode) not in {"equal", "judge"}:
             problem = "needs the mode 'equal' or 'judge'"
         elif not least <= len(self.judges) <= JUDGES_MAX:
             problem = f"needs {least} to {JUDGES_MAX} judges, not {len(self.judges)}"

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordq import settings
 from coordq.client.async_api.concurrency import run_in_thread
-from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
 from coordq.client.judge_files import change_judge_list, create_key, read_judge_list, read_key
 from coordq.consensus.byzantine.encoding import canonical_json
 from coordq.consensus.byzantine.evidence import Evidence
@@ -22,6 +21,9 @@ from coordq.errors import (
     NoConsensusStore,
 )
 from coordq.names import check_name
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
 
 
 class AsyncJudgesAPI:
