@@ -6,12 +6,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coordq import settings
 from coordq.client.judge_files import change_judge_list, create_key, read_judge_list, read_key
 from coordq.client.sync_api.concurrency import run_in_thread
-from coordq.client.sync_api.coordination.consensus import ConsensusAPI
 from coordq.consensus.byzantine.encoding import canonical_json
 from coordq.consensus.byzantine.evidence import Evidence
 from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
@@ -24,6 +23,9 @@ from coordq.errors import (
     NoConsensusStore,
 )
 from coordq.names import check_name
+
+if TYPE_CHECKING:
+    from coordq.client.sync_api.coordination.consensus import ConsensusAPI
 
 
 class JudgesAPI:
