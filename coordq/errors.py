@@ -372,6 +372,10 @@ class StaleEpoch(Refused):
     """There is a newer leader, or Redis has failed over. Stop leading. Facts: epoch, the newer."""
 
 
+class WrongConsensusStore(Refused):
+    """The fleet uses a consensus store, and the caller none or another. Give it. Facts: url."""
+
+
 class NotReplicated(CoordqError):
     """No replica has confirmed in time. The work is on the primary. Facts: ids."""
 

@@ -59,3 +59,8 @@ def environment(**changes: str) -> dict[str, str]:
         known = values.get("PYTHONPATH")
         values["PYTHONPATH"] = f"{known}{os.pathsep}{home}" if known else str(home)
     return values
+
+
+def export(name: str, value: str) -> None:
+    """Sets `COORDQ_<name>` for this process and the children that it starts."""
+    os.environ[PREFIX + name] = value

@@ -46,6 +46,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--faults", type=int, default=40, help="how many; %(default)s")
     add("--seed", type=int, help="the same seed plans the same faults; random by default")
     add("--engine", choices=ENGINES, default="single", help="how Redis runs; %(default)s")
+    add("--consensus", action="store_true", help="three voters elect the leader, and fail too")
     add("--durability", choices=DURABILITY, default="primary", help="of enqueueing; %(default)s")
     add("--workers", type=int, default=3, help="how many; %(default)s")
     add("--supervisors", type=int, default=2, help="how many; %(default)s")

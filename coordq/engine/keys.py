@@ -278,6 +278,16 @@ def policy(root: str) -> str:
     return f"{root}policy"
 
 
+def store_binding(root: str) -> str:
+    """The consensus store that elects the leaders, see lua/lib/store_binding.lua: HASH."""
+    return f"{root}store-binding"
+
+
+def agent_overrides(root: str) -> str:
+    """A copy of the operators' overrides that a consensus store keeps: HASH; shard 0 only."""
+    return f"{root}agent-overrides"
+
+
 def read_only(root: str) -> str:
     """Exists while the fleet is read-only: STRING, who and why; may expire."""
     return f"{root}read-only"

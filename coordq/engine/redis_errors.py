@@ -17,6 +17,7 @@ from coordq.errors import (
     ScriptError,
     StaleEpoch,
     UnrecognizedData,
+    WrongConsensusStore,
 )
 
 MOVED: Final = ("MOVED", "CLUSTERDOWN", "MASTERDOWN", "UNBLOCKED")
@@ -97,11 +98,12 @@ def _translate_reply(text: str, script: str) -> Exception:
 
 
 def _read_only_error(text: str) -> ReadOnly | None:
-    """The error of a read-only fleet: `STOPPED <operator or leader> <since_ms> <who> <why>`."""
+    """The error of a read-only fleet: `STOPPED <kind> <since_ms> <who> <why>`."""
     if not text.startswith("STOPPED "):
         return None
     kind, since_ms, who, reason = (*text.split(" ", 4)[1:], "", "", "", "")[:4]
-    set_by = f"set by operator {who}" if kind == "operator" else f"set by its leader, {who}"
+    role = {"operator": "operator ", "voters": ""}.get(kind, "its leader, ")
+    set_by = f"set by {role}{who}"
     why = f": {reason}" if reason else ""
     return ReadOnly(
         f"The fleet is read-only, {set_by}{why}. Try again later, enqueue with force (--force), or "
@@ -138,6 +140,8 @@ def _call_error(text: str, script: str) -> Exception:
         return InvalidOption(
             f"{script} was refused: {text[9:]} is no epoch. Pass the one that the election gave."
         )
+    if text.startswith("WRONGSTORE "):
+        return wrong_store(text.split(" ")[1])
     if "WRONGTYPE" in text:
         return UnrecognizedData(
             f"A key that {script} needs holds something coordq did not write: {text.rstrip('.')}. "
@@ -146,6 +150,16 @@ def _call_error(text: str, script: str) -> Exception:
     if text.startswith("NOPERM"):
         return RedisAccessDenied(f"Redis does not allow {script}: {text}. Grant +@all ~cq:*.")
     return ScriptError(f"{script} failed inside Redis: {text}", script=script)
+
+
+def wrong_store(url: str) -> WrongConsensusStore:
+    """The error for a process that does not use the consensus store of its fleet."""
+    return WrongConsensusStore(
+        f"The consensus store {url} elects the leaders of this fleet and keeps its settings, and "
+        "this process uses none or another. Give it with --consensus, COORDQ_CONSENSUS or "
+        "consensus=. If that store is gone or was emptied, run `coordq fleet lease-mode`.",
+        url=url,
+    )
 
 
 def closed(where: str) -> RedisUnreachable:

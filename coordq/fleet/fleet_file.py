@@ -2,6 +2,7 @@
 
     name = "shop"                      # by default this machine's name
     url = "redis://10.0.0.5:6379"      # by default COORDQ_URL
+    consensus = "quorum://a,b,c"       # by default COORDQ_CONSENSUS, or lease mode
 
     [groups.mail]
     targets = ["./workers"]
@@ -200,6 +201,7 @@ class FleetFile(Table):
     name: Name | None = None
     """Name of this fleet in commands; by default the host name."""
     url: URL | None = None
+    consensus: URL | None = None
     namespace: Namespace | None = None
     zone: Name | None = None
     """Default of all groups."""
@@ -272,7 +274,7 @@ def _sentence(error: ErrorDetails) -> str:
             return f'{_place(tables)}{last} is missing: write {last} = ["./workers"]'
     if isinstance(error["input"], dict):  # a whole table, whose values may be secrets
         return f"{_place([*tables, last])}{what}"
-    shown = "" if last == "url" else f" = {_shown(error['input'])}"
+    shown = "" if last in ("url", "consensus") else f" = {_shown(error['input'])}"
     return f"{_place(tables)}{last}{shown}: {what}"
 
 

@@ -21,7 +21,11 @@ DAY_S: Final = 86_400.0
 NAME_MAX: Final = 40
 """Characters in the name of a fleet, group or zone. The names of workers are longer: they add a
 number."""
-_NAMED_ELSEWHERE: Final = {"COORDQ_URL": "url", "COORDQ_NAMESPACE": "namespace"}
+_NAMED_ELSEWHERE: Final = {
+    "COORDQ_URL": "url",
+    "COORDQ_NAMESPACE": "namespace",
+    "COORDQ_CONSENSUS": "consensus",
+}
 
 
 def check_short_name(kind: str, text: object) -> str:

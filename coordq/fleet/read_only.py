@@ -21,11 +21,21 @@ class ReadOnlyMode:
     who: str
     since_ms: int
     reason: str
+    no_majority: bool = False
+    """Whether it was set because the voters of the consensus store do not answer."""
+
+    @property
+    def role(self) -> str:
+        """What `who` is, for a sentence."""
+        if self.no_majority:
+            return "a process of the fleet"
+        return "an operator" if self.by_operator else "the leader"
 
     def to_json(self) -> dict[str, Any]:
-        """The fields, with `by_operator` as `by`: "operator" or "leader"."""
+        """The fields, with the flags as `by`: "operator", "leader" or "voters"."""
+        automatic = "voters" if self.no_majority else "leader"
         return {
-            "by": "operator" if self.by_operator else "leader",
+            "by": "operator" if self.by_operator else automatic,
             "who": self.who,
             "since_ms": self.since_ms,
             "reason": self.reason,
@@ -39,7 +49,11 @@ def parse_read_only(text: bytes | None) -> ReadOnlyMode | None:
     words = text.decode(errors="replace").split(" ", 3)
     kind, since_ms, who, reason = (*words, "", "", "", "")[:4]
     return ReadOnlyMode(
-        kind == "operator", who, int(since_ms) if since_ms.isdecimal() else 0, reason
+        kind == "operator",
+        who,
+        int(since_ms) if since_ms.isdecimal() else 0,
+        reason,
+        kind == "voters",
     )
 
 

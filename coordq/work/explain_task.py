@@ -30,6 +30,8 @@ class ReadOnlyReason(Protocol):
     @property
     def by_operator(self) -> bool: ...
     @property
+    def no_majority(self) -> bool: ...
+    @property
     def who(self) -> str: ...
     @property
     def reason(self) -> str: ...
@@ -71,6 +73,8 @@ def _how_to_retry(task: Task) -> str:
 
 
 def _explain_read_only(stopped: ReadOnlyReason) -> str:
+    if stopped.no_majority:
+        return f"The fleet is read-only while {stopped.reason}. See `coordq consensus status`."
     who = "an operator" if stopped.by_operator else "its leader"
     reason = f" ({stopped.reason})" if stopped.reason else ""
     return (

@@ -14,6 +14,7 @@ Returns  {leads, name, epoch, left_ms, since_ms, settings}
          leads     1: the caller is the leader, elected now or before; 0: the named one is
          left_ms   how long its lease still lasts
          since_ms  when it was elected, in milliseconds since 1970
+         an error WRONGSTORE <url>: that consensus store elects the leaders
 
 An epoch is max(last + 1, floor + 1, now in microseconds): it grows even when a failover lost the last one. A call
 that is repeated after a lost reply returns its own election. After a failover a renewal gives a new epoch (lib/epoch).
@@ -23,8 +24,6 @@ that is repeated after a lost reply returns its own election. After a failover a
 --- @include lib/event
 --- @include lib/leader_event
 --- @include lib/leader
-local FORGOTTEN_MS = 3600000
-local KEPT_LEASES = 4
 local name, lease_ms, floor = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 
 local function write_leader(epoch, since, settings)
@@ -39,21 +38,13 @@ local function next_epoch(last)
   return epoch
 end
 
-local function describe_predecessor()
-  local last = redis.call('GET', KEYS[1] .. 'last-leader')
-  if not last then return '' end
-  local predecessor, resigned = string.match(last, '^([^ ]+)(.*)$')
-  if predecessor == name then return ' after a pause' end
-  return ' after ' .. predecessor .. (resigned ~= '' and ' resigned' or ' went silent')
-end
-
 local invalid = invalid_epoch_error(ARGV[3])
 if invalid then return invalid end
 -- first, as Redis allows it at maxmemory: somebody must lead when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-redis.call('ZADD', KEYS[1] .. 'supervisors', now, name)
-redis.call('ZREMRANGEBYSCORE', KEYS[1] .. 'supervisors', '-inf', now - FORGOTTEN_MS)
-redis.call('SET', KEYS[1] .. 'supervisor:' .. name, ARGV[5], 'PX', KEPT_LEASES * lease_ms)
+list_supervisor(name, lease_ms, ARGV[5])
+local refused = wrong_store_error('')
+if refused then return refused end
 local leader = get_leader()
 if leader and leader.name ~= name then
   return { 0, leader.name, tonumber(leader.epoch), redis.call('PTTL', KEYS[1] .. 'leader'),
@@ -64,6 +55,5 @@ if leader and tonumber(leader.epoch) > floor and tonumber(leader.epoch) >= last 
   return write_leader(leader.epoch, leader.since, ARGV[4])
 end
 local epoch = next_epoch(last)
-add_leader_event(epoch, 'leader-elected', name, 'leads with epoch ' .. epoch .. describe_predecessor())
-redis.call('SET', KEYS[1] .. 'last-leader', name)
+announce_leader(name, epoch)
 return write_leader(epoch, string.format('%.0f', now), ARGV[4])

@@ -12,17 +12,19 @@ Returns  {verdict, number}
          ok        number: its version now; unchanged when the override was the same
          conflict  number: its version, which is not the expected one; nothing was changed
          unknown   there is no such agent
+         an error WRONGSTORE <url>: that consensus store keeps the overrides
 ]]
 --- @include lib/clock
 --- @include lib/event
 --- @include lib/leader_event
 --- @include lib/agents
+--- @include lib/store_binding
+local refused = wrong_store_error('')
+if refused then return refused end
 redis.call('SET', KEYS[1] .. 'agents:revision', '0', 'NX') -- first, because it fails when Redis is full
 local agent = load_agent(ARGV[1])
 if not agent then return { 'unknown', 0 } end
 if agent.override == ARGV[3] then return { 'ok', agent.version } end
 if agent.version ~= tonumber(ARGV[2]) then return { 'conflict', agent.version } end
-agent.version, agent.override = agent.version + 1, ARGV[3]
-write_agent(ARGV[1], agent)
-add_leader_event('0', 'agent-updated', ARGV[1], 'version ' .. agent.version .. ', by ' .. ARGV[4])
+set_override(ARGV[1], agent, ARGV[3], ARGV[4])
 return { 'ok', agent.version }

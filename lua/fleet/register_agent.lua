@@ -35,7 +35,7 @@ local was_online, known = is_external(name), agent ~= nil
 redis.call('HSET', KEYS[1] .. 'external-agents', name,
   string.format('%.0f', now + tonumber(ARGV[3])) .. ' ' .. ARGV[3] .. ' ' .. ARGV[4])
 if not same then
-  agent = agent or { version = 0, override = '{}' }
+  agent = agent or new_agent(name)
   agent.version, agent.profile, agent.kind = agent.version + 1, profile, 'o'
   write_agent(name, agent)
   if known then add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by itself') end

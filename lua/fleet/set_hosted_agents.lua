@@ -31,7 +31,7 @@ local function describe(name, profile)
   local agent = load_agent(name)
   if agent and agent.profile == profile and agent.kind == 'w' then return end
   local known = agent ~= nil
-  agent = agent or { version = 0, override = '{}' }
+  agent = agent or new_agent(name)
   agent.version, agent.profile, agent.kind = agent.version + 1, profile, 'w'
   write_agent(name, agent)
   changed = changed + 1

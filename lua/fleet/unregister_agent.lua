@@ -10,17 +10,22 @@ Returns  {verdict, number}
          gone      number: 1 when something was changed, else 0
          hosted    number: so many workers host it; nothing was changed
          unknown   there is no such agent
+         an error WRONGSTORE <url>: it has overrides, which must first be removed in that consensus store
 ]]
 --- @include lib/clock
 --- @include lib/event
 --- @include lib/leader_event
 --- @include lib/agents
+--- @include lib/store_binding
 local name = ARGV[1]
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
 if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return { 'unknown', 0 } end
 local hosts = count_hosts(name)
 if hosts > 0 then return { 'hosted', hosts } end
+local agent = ARGV[2] == '1' and load_agent(name)
+local refused = agent and agent.override ~= '{}' and wrong_store_error('')
+if refused then return refused end
 local left = redis.call('HDEL', KEYS[1] .. 'external-agents', name)
 if left == 1 then note_offline(name, 'it was unregistered') end
 if ARGV[2] == '0' then return { 'gone', left } end

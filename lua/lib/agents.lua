@@ -55,6 +55,17 @@ local function write_agent(name, agent)
   note_changed(name)
 end
 
+-- A consensus store may have an override for an agent that Redis has lost, see consensus/copy_overrides.
+local function new_agent(name)
+  return { version = 0, override = redis.call('HGET', KEYS[1] .. 'agent-overrides', name) or '{}' }
+end
+
+local function set_override(name, agent, override, who)
+  agent.version, agent.override = agent.version + 1, override
+  write_agent(name, agent)
+  add_leader_event('0', 'agent-updated', name, 'version ' .. agent.version .. ', by ' .. who)
+end
+
 -- Whether the registry has room for those of `names` that it does not know yet.
 local function has_room_for(names)
   local new = 0

@@ -7,8 +7,11 @@ epoch to every shard before it acts, so later writes of a predecessor that was p
 STRING epoch-server names the server that stored it. Any other server (a promoted replica, or this one after a
 restart) may have missed elections. Epochs follow the clock, so it raises the epoch to the present time: that refuses
 all leaders that were elected before, until one is elected anew.
+
+On a shard that is bound to a consensus store, only the epoch that consensus/confirm_leader has stored may write.
 ]]
 --- @include lib/clock
+--- @include lib/store_binding
 -- Lua counts exactly up to 2^53. The limit moves with the clock, so there is always a next epoch.
 local EPOCH_MAX = now_us + 100 * 365 * 86400 * 1000000
 
@@ -51,7 +54,10 @@ local function stale_epoch_error(epoch)
   local invalid = invalid_epoch_error(epoch)
   if invalid then return invalid end
   local current = current_epoch()
-  if tonumber(epoch) < current then return redis.error_reply(string.format('DEPOSED %.0f', current)) end
+  local elected = redis.call('HGET', BINDING_KEY, 'epoch')
+  if tonumber(epoch) < current or (elected and tonumber(elected) ~= tonumber(epoch)) then
+    return redis.error_reply(string.format('DEPOSED %.0f', current))
+  end
   if tonumber(epoch) > current then redis.call('SET', KEYS[1] .. 'epoch', epoch) end
   return nil
 end

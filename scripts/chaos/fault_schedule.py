@@ -28,7 +28,7 @@ class FaultKind:
     name: str
     target: str
     """worker, supervisor, producer or redis; proxy: the connections of any process to Redis; clock:
-    the wall clock of a worker or producer; agent: the one that is absent."""
+    the wall clock of a worker or producer; agent: the one that is absent; voters: the store."""
     weight: int
     hold: tuple[float, float]
     """How long it lasts, from and to, in leases of a worker."""
@@ -79,6 +79,10 @@ KINDS: Final = (
     FaultKind("redis-full", "redis", 2, (0.2, 1), effect="no memory left for new tasks"),
     FaultKind("redis-script-flush", "redis", 2, (0, 0), effect="its cache of scripts is emptied"),
     FaultKind("redis-failover", "redis", 3, (2, 4), effect="the master dies", engine="sentinel"),
+    FaultKind("kill-voter", "voters", 3, (0.2, 2), effect="SIGKILL, and started again"),
+    FaultKind("stop-voter", "voters", 3, (0.2, 2), effect="SIGSTOP, then SIGCONT"),
+    FaultKind("cut-voter", "voters", 3, (0.2, 2), effect="nothing passes to or from it"),
+    FaultKind("stop-majority", "voters", 1, (4, 5), effect="two of three voters are stopped"),
 )
 BY_NAME: Final = {kind.name: kind for kind in KINDS}
 
@@ -95,6 +99,7 @@ class Targets:
     lease_s: float = 2.0
     only: tuple[str, ...] = ()
     """Kinds of faults; empty for all."""
+    consensus: bool = False
 
     def names(self, target: str) -> list[str]:
         """The names that a kind of target stands for."""
@@ -104,6 +109,7 @@ class Targets:
             "producer": [f"producer-{number}" for number in range(self.producers)],
             "agent": [ABSENT],
             "redis": ["redis"],
+            "voters": ["voters"] if self.consensus else [],
         }
         if target == "clock":
             return [*named["worker"], *named["producer"]]

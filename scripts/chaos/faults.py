@@ -258,6 +258,28 @@ def _redis_command(*words: str) -> Callable[[SystemUnderTest, Fault], tuple[str,
     return injector
 
 
+def _fail_voters(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
+    voters = system.voters
+    actions: dict[str, tuple[Callable[[int], None], Callable[[int], None]]] = {
+        "kill": (voters.kill, voters.restart),
+        "stop": (voters.pause, voters.resume),
+        "cut": (voters.cut, voters.heal),
+    }
+    action, _, which = fault.kind.partition("-")
+    begin, end = actions[action]
+    count = voters.size // 2 + 1 if which == "majority" else 1
+    chosen = [(fault.number + offset) % voters.size for offset in range(count)]
+    for index in chosen:
+        begin(index)
+
+    def undo() -> bool:
+        for index in chosen:
+            end(index)
+        return True
+
+    return f"voters {chosen}", undo
+
+
 _INJECTORS: Final[dict[str, Callable[[SystemUnderTest, Fault], tuple[str, Undo]]]] = {
     "kill-child": _kill_child,
     "kill-worker": _kill,
@@ -285,4 +307,8 @@ _INJECTORS: Final[dict[str, Callable[[SystemUnderTest, Fault], tuple[str, Undo]]
     "redis-full": _redis_command("CONFIG", "SET", "maxmemory", "1"),
     "redis-script-flush": _redis_command("SCRIPT", "FLUSH"),
     "redis-failover": _fail_over,
+    "kill-voter": _fail_voters,
+    "stop-voter": _fail_voters,
+    "cut-voter": _fail_voters,
+    "stop-majority": _fail_voters,
 }

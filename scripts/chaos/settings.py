@@ -28,6 +28,8 @@ class ChaosSettings:
     seed: int = 1
     engine: str = "single"
     """single or sentinel."""
+    consensus: bool = False
+    """Whether three voters elect the supervisors; then they have faults too."""
     workers: int = 3
     children: int = 2
     """Child processes of each worker."""
@@ -92,7 +94,13 @@ class ChaosSettings:
     def targets(self) -> Targets:
         """What faults can hit."""
         return Targets(
-            self.workers, self.supervisors, self.producers, self.engine, self.lease_s, self.only
+            self.workers,
+            self.supervisors,
+            self.producers,
+            self.engine,
+            self.lease_s,
+            self.only,
+            self.consensus,
         )
 
     def schedule(self) -> tuple[Fault, ...]:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
+
+import pytest
 
 from coordq.client.client import Client
 from coordq.fleet.election import LeaderCandidate, acquire_leadership
 from coordq.work.heartbeat import HeartbeatRequest, heartbeat
+from tests.consensus.fleet.binding import URL, confirmation, expire_leader
 from tests.interfaces.conftest import Shell
 
 INFO = {"zone": "rack-1", "beat_ms": 2000, "lease_ms": 10_000, "incarnation": 3}
@@ -126,3 +130,30 @@ def test_forget_a_worker(shell: Shell, client: Client) -> None:
         shell.line("fleet", "forget", "w1", "--yes") == "worker w1 is forgotten; 0 tasks released"
     )
     assert shell.json("fleet", "status")["workers"] == []
+
+
+def test_status_shows_the_store_until_an_operator_leaves_it(shell: Shell, client: Client) -> None:
+    """Neither command needs the store."""
+    client.engine.run(confirmation(client, 1))
+    assert f"election\tconsensus store {URL}" in shell("fleet", "status").stdout
+    expire_leader(client)
+
+    assert shell.json("fleet", "lease-mode", "--yes") == {"consensus": None, "changed": True}
+    assert "election\tlease mode" in shell("fleet", "status").stdout
+
+
+@pytest.mark.parametrize("command", ["supervisor", "worker", "dev", "fleet up --check"])
+@pytest.mark.parametrize("url", ["", "redis://:secret@a", "quorum://:secret@a:port,b,c"])
+def test_a_bad_store_address_starts_nothing(
+    shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, url: str
+) -> None:
+    """An empty one does not mean lease mode, and a password is not shown."""
+    (tmp_path / "fleet.toml").write_text('[groups.a]\ntargets = ["./a.py"]\n')
+    monkeypatch.chdir(tmp_path)
+
+    result = shell(*command.split(), "--consensus", url, "--json")
+
+    assert result.exit_code == 2
+    assert "invalid-url" in result.output
+    assert "quorum://" in result.output
+    assert "secret" not in result.output

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import Client
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
@@ -82,6 +83,22 @@ def test_a_killed_leader_is_replaced_when_its_lease_expires(
 
     wait_until(lambda: leader_pid(client) == second.pid, within=60)
     assert "went silent" in shell("events", "--kind", "leader-elected")
+
+
+def test_a_consensus_store_can_elect_the_leader(
+    client: Client, shell: Shell, supervise: Supervise
+) -> None:
+    """Then there is one leader even with two Redis primaries, and the settings outlive Redis."""
+    with VoterCluster() as voters:  # as `coordq consensus dev` starts them
+        supervisor = supervise("--consensus", voters.url)
+        wait_until(lambda: leader_pid(client) == supervisor.pid, within=60)
+
+        assert client.fleet.status().consensus == voters.url
+
+        supervisor.terminate()
+        supervisor.wait(60)
+    shell("fleet", "lease-mode", "--yes")  # until then, Redis accepts no other leader
+    assert client.fleet.status().consensus is None
 
 
 def test_the_leader_makes_tasks_ready_when_they_are_due(

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Any
 
 from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import agent_selection, agents, fleet
 from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.agents.agent_profile import TTL_S
@@ -23,8 +24,9 @@ class AsyncAgentsAPI(AsyncAPIBase):
     are online as long as they send heartbeats.
     """
 
-    def __init__(self, engine: AsyncEngine) -> None:
+    def __init__(self, engine: AsyncEngine, store: FleetStore | None = None) -> None:
         super().__init__(engine)
+        self._store = store
         self.directory = Directory()
         self._breakers = agent_selection.BreakerSnapshot()
 
@@ -82,7 +84,14 @@ class AsyncAgentsAPI(AsyncAPIBase):
         Raises AgentNotFound, InvalidAgent, Conflict.
         """
         return await self._run(
-            agents.update(self.directory, name, expected_version=expected_version, by=by, **changes)
+            agents.update(
+                self._store,
+                self.directory,
+                name,
+                expected_version=expected_version,
+                by=by,
+                **changes,
+            )
         )
 
     async def unregister(self, name: str, *, forget: bool = False) -> bool:
@@ -91,7 +100,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
         forget: deletes it from the registry; possible for any agent that no worker hosts now.
         Raises AgentNotFound, and Refused for an agent that workers host.
         """
-        return await self._run(agents.unregister(name, forget=forget))
+        return await self._run(agents.unregister(self._store, name, forget=forget))
 
     async def get(self, name: str) -> AgentView:
         """Returns one agent as it is now. Raises AgentNotFound."""

@@ -25,6 +25,7 @@ from coordq.client.async_api.tasks import AsyncTasksAPI
 from coordq.client.async_api.tenants import AsyncTenantsAPI
 from coordq.client.async_api.topology import AsyncTopologyAPI
 from coordq.client.async_api.workers import AsyncWorkersAPI
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.queues import read_stats
 from coordq.engine.async_engine import AsyncEngine
 from coordq.work.events import Event
@@ -56,13 +57,19 @@ class AsyncClient(AsyncAPIBase):
         self.schedules = AsyncSchedulesAPI(engine, self.tasks)
         self.limits = AsyncLimitsAPI(engine)
         self.tenants = AsyncTenantsAPI(engine)
-        self.fleet = AsyncFleetAPI(engine)
-        self.agents = AsyncAgentsAPI(engine)
-        self.topology = AsyncTopologyAPI(engine, self.agents.directory)
+        store = self._fleet_store()
+        self.fleet = AsyncFleetAPI(engine, store)
+        self.agents = AsyncAgentsAPI(engine, store)
+        self.topology = AsyncTopologyAPI(engine, self.agents.directory, store)
         self.routing = AsyncRoutingAPI(engine, self.agents.directory)
         self.breakers = AsyncBreakersAPI(engine)
         self.bus = AsyncBusAPI(engine, self.routing, self.topology.view)
         self.sessions = AsyncSessionsAPI(engine)
+
+    def _fleet_store(self) -> FleetStore | None:
+        if self.consensus_url is None:
+            return None
+        return FleetStore(self._namespace, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
 
     @property
     def namespace(self) -> str:

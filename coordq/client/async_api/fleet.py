@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import fleet, ping
+from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.ping import AgentPing
 from coordq.fleet.membership.status import FleetStatus
@@ -11,6 +13,10 @@ from coordq.fleet.membership.status import FleetStatus
 
 class AsyncFleetAPI(AsyncAPIBase):
     """The workers of a namespace and the supervisor that leads them."""
+
+    def __init__(self, engine: AsyncEngine, store: FleetStore | None = None) -> None:
+        super().__init__(engine)
+        self._store = store
 
     async def status(self) -> FleetStatus:
         """Returns the leader, the workers and their health, and whether the fleet may work.
@@ -38,9 +44,18 @@ class AsyncFleetAPI(AsyncAPIBase):
         """Sets how many workers the fleet has. None: count them.
 
         With it a small part of the fleet knows that it is a minority, even after all missing
-        workers were forgotten. Raises InvalidOption.
+        workers were forgotten. Raises InvalidOption; with a consensus store NoMajority and
+        WrongConsensusStore, without one NotReplicated.
         """
-        await self._run(fleet.set_expected_size(size))
+        await self._run(fleet.set_expected_size(self._store, size))
+
+    async def use_lease_mode(self) -> bool:
+        """Lets Redis elect the leaders again, in place of a consensus store.
+
+        It needs no store. Topology, fleet size and overrides stay as Redis has them. Returns
+        whether the fleet used a store. Raises Refused while a supervisor leads through it.
+        """
+        return await self._run(fleet.use_lease_mode(self._shards))
 
     async def set_read_only(self, on: bool, reason: str = "", *, by: str = "operator") -> bool:  # noqa: FBT001 - there is nothing else to say
         """Stops all new work, or allows it again. Returns whether that changed anything.

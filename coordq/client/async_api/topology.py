@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import topology
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
@@ -19,8 +20,11 @@ from coordq.fleet.topology.topology import Topology
 class AsyncTopologyAPI(AsyncAPIBase):
     """The topology of a namespace's agents, and its earlier versions."""
 
-    def __init__(self, engine: AsyncEngine, directory: Directory) -> None:
+    def __init__(
+        self, engine: AsyncEngine, directory: Directory, store: FleetStore | None = None
+    ) -> None:
         super().__init__(engine)
+        self._store = store
         self._directory = directory
         self._cache = topology.TopologyCache()
 
@@ -46,10 +50,12 @@ class AsyncTopologyAPI(AsyncAPIBase):
         `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `degree_max`,
         `non_members`, `in_flight` and `adapt`. See coordq.Topology.
 
-        Raises InvalidTopology, which names the agents concerned, InvalidName, Conflict.
+        Raises InvalidTopology, which names the agents concerned, InvalidName, Conflict; with a
+        consensus store NoMajority and WrongConsensusStore, without one NotReplicated.
         """
         return await self._run(
             topology.put(
+                self._store,
                 self._directory,
                 kind,
                 members,
@@ -82,14 +88,16 @@ class AsyncTopologyAPI(AsyncAPIBase):
         self, version: int, *, expected_version: int | None = None, by: str = "operator"
     ) -> TopologyVersion:
         """Sets an earlier version again, as a new one. Raises TopologyNotFound, Conflict."""
-        return await self._run(topology.restore(version, expected_version=expected_version, by=by))
+        return await self._run(
+            topology.restore(self._store, version, expected_version=expected_version, by=by)
+        )
 
     async def clear(
         self, *, expected_version: int | None = None, by: str = "operator", reason: str = ""
     ) -> TopologyVersion:
         """Removes the topology: every agent may send to every other. Raises Conflict."""
         return await self._run(
-            topology.clear(expected_version=expected_version, by=by, reason=reason)
+            topology.clear(self._store, expected_version=expected_version, by=by, reason=reason)
         )
 
     async def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:

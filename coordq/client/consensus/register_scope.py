@@ -3,6 +3,7 @@
 | key | holds |
 |---|---|
 | `NAMESPACE/user/`, `NAMESPACE/internal/` | the scope of users, and that of coordq itself |
+| `NAMESPACE/fleet/` | the election of supervisors and the fleet's settings, see `fleet_store` |
 | `SCOPE/group/NAME/` | the scope of a group |
 | `SCOPE/value/KEY` | a key of the registry |
 | `SCOPE/leader/NAME` | an election |

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any, Final
 
+from coordq.client.consensus.fleet_settings import write_in_lease_mode
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.operation import Operation
 from coordq.clock import monotonic
-from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused
+from coordq.errors import AgentNotFound, Conflict, InvalidOption, Refused, WrongConsensusStore
 from coordq.fleet import own_changes
 from coordq.fleet.agents import registry
 from coordq.fleet.agents.agent_profile import (
@@ -26,6 +28,7 @@ from coordq.fleet.agents.directory import (
     Directory,
 )
 from coordq.fleet.agents.registry import RegistryDelta, StandIn, UpdateResult
+from coordq.fleet.stored_settings import NO_OVERRIDES, StoredSettings
 from coordq.names import check_name
 from coordq.number_validation import is_number, whole
 from coordq.wording import join_names
@@ -147,7 +150,14 @@ def heartbeat(name: str, load: float | None) -> Operation[float]:
 
 
 def update(
-    directory: Directory, name: str, *, expected_version: int | None, by: str, **given: Any
+    store: FleetStore | None,
+    directory: Directory,
+    name: str,
+    /,
+    *,
+    expected_version: int | None,
+    by: str,
+    **given: Any,
 ) -> Operation[AgentView]:
     """Overrides parts of an agent's own profile.
 
@@ -157,6 +167,19 @@ def update(
     check_name("operator", by)
     _check_version(expected_version)
     overrides_text(name, {}, given)
+
+    def edit(settings: StoredSettings) -> Operation[StoredSettings]:
+        version = (yield from get(directory, name)).version
+        before = settings.overrides.get(name, NO_OVERRIDES)
+        text = overrides_text(name, parse_json_object(before), given)
+        if text != before and expected_version not in (None, version):
+            raise _refusal(name, UpdateResult("conflict", version), expected_version)
+        return settings.with_overrides(name, text, by=by)
+
+    with own_changes.AGENTS.changing():
+        is_stored = store is not None and (yield from store.change(edit))
+    if is_stored:
+        return (yield from get(directory, name))
     for _ in range(TRIES):
         yield from update_directory(directory)
         record = directory.entry(name)
@@ -165,7 +188,8 @@ def update(
         text = overrides_text(name, parse_json_object(record.overrides), given)
         expected = record.version if expected_version is None else expected_version
         with own_changes.AGENTS.changing():
-            done: UpdateResult = yield registry.override_agent(name, text, version=expected, by=by)
+            call = registry.override_agent(name, text, version=expected, by=by)
+            done = yield from write_in_lease_mode(call)
         if done.status == "ok":
             return (yield from get(directory, name))
         if done.status == "unknown" or expected_version is not None:
@@ -173,14 +197,26 @@ def update(
     raise _refusal(name, done, expected_version)
 
 
-def unregister(name: str, *, forget: bool) -> Operation[bool]:
+def unregister(store: FleetStore | None, name: str, *, forget: bool) -> Operation[bool]:
     """Marks an agent as offline. Returns whether that changed anything.
 
     Raises AgentNotFound, Refused.
     """
     check_agent_name(name)
+
+    def remove_overrides(settings: StoredSettings) -> Operation[StoredSettings]:
+        yield from ()
+        return settings.with_overrides(name, NO_OVERRIDES, by="operator")
+
+    call = registry.unregister_agent(name, delete=forget)
     with own_changes.AGENTS.changing():
-        done: UpdateResult = yield registry.unregister_agent(name, delete=forget)
+        try:
+            done: UpdateResult = yield call
+        except WrongConsensusStore:
+            if store is None:
+                raise
+            yield from store.change(remove_overrides)
+            done = yield call
     if done.status != "gone":
         raise _refusal(name, done, None)
     return done.number == 1

@@ -346,5 +346,6 @@ def run(engine: Engine, *, dry_run: bool, shard: int = 0) -> Iterator[AuditRepor
         if isinstance(step, Call):
             answer = engine.run(step)
         else:
+            assert isinstance(step, RedisCommand)
             answer = engine.execute(step.shard, *step.words)
         yield work.report

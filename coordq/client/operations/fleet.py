@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+from coordq.client.consensus import fleet_settings
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.operation import Operation
 from coordq.durations import format_duration
 from coordq.errors import InvalidOption, Refused, WorkerNotFound
@@ -15,6 +19,7 @@ from coordq.fleet.leader_reports import get_leader_reports
 from coordq.fleet.membership import member_list
 from coordq.fleet.membership import status as membership_status
 from coordq.fleet.membership.status import FleetData, FleetStatus
+from coordq.fleet.store_binding import StoreBinding, get_binding, unbind
 from coordq.names import check_name
 from coordq.number_validation import is_whole
 from coordq.phi_accrual import SUSPECT_BEATS
@@ -30,7 +35,9 @@ def status() -> Operation[FleetStatus]:
     leadership: LeadershipStatus = yield get_leader()
     reports: dict[str, dict[str, object]] = yield get_leader_reports("fleet", "rates")
     groups: list[dict[str, object]] = yield spawner_registry.list_spawners()
-    return membership_status.build_status(view, leadership, groups=tuple(groups), reports=reports)
+    binding: StoreBinding = yield get_binding()
+    found = membership_status.build_status(view, leadership, groups=tuple(groups), reports=reports)
+    return replace(found, consensus=binding.url or None)
 
 
 def agent_stats() -> Operation[tuple[AgentStats, ...]]:
@@ -85,14 +92,22 @@ def _release_claims(shards: int, worker: str) -> Operation[int]:
     return given_back
 
 
-def set_expected_size(amount: int | None) -> Operation[None]:
+def set_expected_size(store: FleetStore | None, amount: int | None) -> Operation[None]:
     """Sets how many workers the fleet has; None: count them. Raises InvalidOption."""
     if amount is not None and not is_whole(amount, 1, EXPECTED_MAX):
         raise InvalidOption(
             f"amount={amount!r}: give a whole number from 1 to {EXPECTED_MAX:,}, or None to count.",
             option="amount",
         )
-    yield member_list.set_fleet_policy("expect", amount or 0)
+    yield from fleet_settings.set_expected_size(store, amount or 0)
+
+
+def use_lease_mode(shards: int) -> Operation[bool]:
+    """Ends the binding to a consensus store. Returns whether there was one. Raises Refused."""
+    changed = False
+    for shard in range(shards):
+        changed |= yield unbind(shard)
+    return changed
 
 
 def set_read_only(shards: int, *, on: bool, reason: str, by: str) -> Operation[bool]:

@@ -1,12 +1,12 @@
 """Operations of more than one step, which both clients run.
 
-An operation is a generator. It yields a Call or a RedisCommand, is sent the reply, and returns its
+An operation is a generator. It yields a Call or a command, is sent the reply, and returns its
 result. `run_operation` runs it with a sync engine, `run_operation_async` with an async one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
@@ -28,7 +28,15 @@ class RedisCommand:
     """For so long it may block."""
 
 
-Operation = Generator[Call[Any] | RedisCommand, Any, T]
+@dataclass(frozen=True, slots=True)
+class StoreCommand:
+    """A call to the consensus store."""
+
+    run: Callable[[], Any]
+    """For `run_operation_async` it returns an awaitable."""
+
+
+Operation = Generator[Call[Any] | RedisCommand | StoreCommand, Any, T]
 
 
 def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from coordq.client.operations.operation import Operation, RedisCommand
+from coordq.client.operations.operation import Operation, RedisCommand, StoreCommand
 from coordq.engine.call import Call
 from coordq.errors import CoordqError
 
@@ -18,9 +18,11 @@ R = TypeVar("R")
 def run_operation(engine: Engine, operation: Operation[R]) -> R:
     """Runs an operation. Raises its errors and those of the engine."""
 
-    def send(step: Call[Any] | RedisCommand) -> Any:
+    def send(step: Call[Any] | RedisCommand | StoreCommand) -> Any:
         if isinstance(step, Call):
             return engine.run(step)
+        if isinstance(step, StoreCommand):
+            return step.run()
         return engine.execute(step.shard, *step.words, timeout_s=step.timeout_s)
 
     try:
@@ -41,9 +43,11 @@ def run_operation(engine: Engine, operation: Operation[R]) -> R:
 async def run_operation_async(engine: AsyncEngine, operation: Operation[R]) -> R:
     """Runs an operation on an event loop, like `run_operation`."""
 
-    async def send(step: Call[Any] | RedisCommand) -> Any:
+    async def send(step: Call[Any] | RedisCommand | StoreCommand) -> Any:
         if isinstance(step, Call):
             return await engine.run(step)
+        if isinstance(step, StoreCommand):
+            return await step.run()
         return await engine.execute(step.shard, *step.words, timeout_s=step.timeout_s)
 
     try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+from coordq.client.consensus import fleet_settings
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import agents
 from coordq.client.operations.operation import Operation
 from coordq.errors import InvalidOption, TopologyNotFound
@@ -75,6 +77,7 @@ def _build(
 
 
 def put(
+    fleet_store: FleetStore | None,
     directory: Directory,
     kind: str | Topology,
     members: Iterable[str] | None,
@@ -88,17 +91,25 @@ def put(
     _check_arguments(expected_version, by, reason)
     topology = yield from _build(directory, kind, members, given)
     with own_changes.TOPOLOGY.changing():
-        yield store.set_topology(
-            check_topology(topology), expected_version=expected_version, by=by, reason=reason
+        yield from fleet_settings.set_topology(
+            fleet_store,
+            check_topology(topology),
+            expected_version=expected_version,
+            by=by,
+            reason=reason,
         )
     return (yield from get())
 
 
-def clear(*, expected_version: int | None, by: str, reason: str) -> Operation[TopologyVersion]:
+def clear(
+    fleet_store: FleetStore | None, *, expected_version: int | None, by: str, reason: str
+) -> Operation[TopologyVersion]:
     """Removes the topology."""
     _check_arguments(expected_version, by, reason)
     with own_changes.TOPOLOGY.changing():
-        yield store.set_topology(None, expected_version=expected_version, by=by, reason=reason)
+        yield from fleet_settings.set_topology(
+            fleet_store, None, expected_version=expected_version, by=by, reason=reason
+        )
     return (yield from get())
 
 
@@ -136,7 +147,9 @@ def history() -> Operation[tuple[TopologyVersion, ...]]:
     return found
 
 
-def restore(version: int, *, expected_version: int | None, by: str) -> Operation[TopologyVersion]:
+def restore(
+    fleet_store: FleetStore | None, version: int, *, expected_version: int | None, by: str
+) -> Operation[TopologyVersion]:
     """Sets an earlier version again, as a new one. Raises TopologyNotFound."""
     found = yield from history()
     old = next((one for one in found if one.version == version), None)
@@ -148,9 +161,13 @@ def restore(version: int, *, expected_version: int | None, by: str) -> Operation
     _check_arguments(expected_version, by, "")
     why = f"version {version} again"
     if old.topology is None:
-        return (yield from clear(expected_version=expected_version, by=by, reason=why))
+        return (yield from clear(fleet_store, expected_version=expected_version, by=by, reason=why))
     with own_changes.TOPOLOGY.changing():
-        yield store.set_topology(
-            check_topology(old.topology), expected_version=expected_version, by=by, reason=why
+        yield from fleet_settings.set_topology(
+            fleet_store,
+            check_topology(old.topology),
+            expected_version=expected_version,
+            by=by,
+            reason=why,
         )
     return (yield from get())

@@ -7,6 +7,7 @@ import builtins
 from collections.abc import Collection
 from typing import Any
 
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import agent_selection, agents, fleet
 from coordq.client.sync_api.base import APIBase
 from coordq.engine.sync_engine import Engine
@@ -24,8 +25,9 @@ class AgentsAPI(APIBase):
     are online as long as they send heartbeats.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, store: FleetStore | None = None) -> None:
         super().__init__(engine)
+        self._store = store
         self.directory = Directory()
         self._breakers = agent_selection.BreakerSnapshot()
 
@@ -83,7 +85,14 @@ class AgentsAPI(APIBase):
         Raises AgentNotFound, InvalidAgent, Conflict.
         """
         return self._run(
-            agents.update(self.directory, name, expected_version=expected_version, by=by, **changes)
+            agents.update(
+                self._store,
+                self.directory,
+                name,
+                expected_version=expected_version,
+                by=by,
+                **changes,
+            )
         )
 
     def unregister(self, name: str, *, forget: bool = False) -> bool:
@@ -92,7 +101,7 @@ class AgentsAPI(APIBase):
         forget: deletes it from the registry; possible for any agent that no worker hosts now.
         Raises AgentNotFound, and Refused for an agent that workers host.
         """
-        return self._run(agents.unregister(name, forget=forget))
+        return self._run(agents.unregister(self._store, name, forget=forget))
 
     def get(self, name: str) -> AgentView:
         """Returns one agent as it is now. Raises AgentNotFound."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 
 from coordq import settings
 from coordq.client import arguments
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.queues import read_stats
 from coordq.client.sync_api.agents import AgentsAPI
 from coordq.client.sync_api.base import APIBase
@@ -57,13 +58,19 @@ class Client(APIBase):
         self.schedules = SchedulesAPI(engine, self.tasks)
         self.limits = LimitsAPI(engine)
         self.tenants = TenantsAPI(engine)
-        self.fleet = FleetAPI(engine)
-        self.agents = AgentsAPI(engine)
-        self.topology = TopologyAPI(engine, self.agents.directory)
+        store = self._fleet_store()
+        self.fleet = FleetAPI(engine, store)
+        self.agents = AgentsAPI(engine, store)
+        self.topology = TopologyAPI(engine, self.agents.directory, store)
         self.routing = RoutingAPI(engine, self.agents.directory)
         self.breakers = BreakersAPI(engine)
         self.bus = BusAPI(engine, self.routing, self.topology.view)
         self.sessions = SessionsAPI(engine)
+
+    def _fleet_store(self) -> FleetStore | None:
+        if self.consensus_url is None:
+            return None
+        return FleetStore(self._namespace, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
 
     @property
     def namespace(self) -> str:

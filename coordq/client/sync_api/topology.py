@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import topology
 from coordq.client.sync_api.base import APIBase
 from coordq.clock import monotonic
@@ -20,8 +21,11 @@ from coordq.fleet.topology.topology import Topology
 class TopologyAPI(APIBase):
     """The topology of a namespace's agents, and its earlier versions."""
 
-    def __init__(self, engine: Engine, directory: Directory) -> None:
+    def __init__(
+        self, engine: Engine, directory: Directory, store: FleetStore | None = None
+    ) -> None:
         super().__init__(engine)
+        self._store = store
         self._directory = directory
         self._cache = topology.TopologyCache()
 
@@ -47,10 +51,12 @@ class TopologyAPI(APIBase):
         `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `degree_max`,
         `non_members`, `in_flight` and `adapt`. See coordq.Topology.
 
-        Raises InvalidTopology, which names the agents concerned, InvalidName, Conflict.
+        Raises InvalidTopology, which names the agents concerned, InvalidName, Conflict; with a
+        consensus store NoMajority and WrongConsensusStore, without one NotReplicated.
         """
         return self._run(
             topology.put(
+                self._store,
                 self._directory,
                 kind,
                 members,
@@ -83,13 +89,17 @@ class TopologyAPI(APIBase):
         self, version: int, *, expected_version: int | None = None, by: str = "operator"
     ) -> TopologyVersion:
         """Sets an earlier version again, as a new one. Raises TopologyNotFound, Conflict."""
-        return self._run(topology.restore(version, expected_version=expected_version, by=by))
+        return self._run(
+            topology.restore(self._store, version, expected_version=expected_version, by=by)
+        )
 
     def clear(
         self, *, expected_version: int | None = None, by: str = "operator", reason: str = ""
     ) -> TopologyVersion:
         """Removes the topology: every agent may send to every other. Raises Conflict."""
-        return self._run(topology.clear(expected_version=expected_version, by=by, reason=reason))
+        return self._run(
+            topology.clear(self._store, expected_version=expected_version, by=by, reason=reason)
+        )
 
     def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:
         """Returns the topology in a form that answers who may send to whom.

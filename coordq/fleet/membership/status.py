@@ -101,6 +101,13 @@ class FleetStatus:
     """The groups of `coordq fleet up`, as each spawner reports them."""
     rates: dict[str, Any] = field(default_factory=dict)
     """What the leader's metrics aggregator measured last; empty without one."""
+    consensus: str | None = None
+    """The consensus store that elects the leaders, without its password; None in lease mode."""
+
+    @property
+    def election_mode(self) -> str:
+        """How leaders are elected, in a few words."""
+        return f"consensus store {self.consensus}" if self.consensus else "lease mode (Redis)"
 
     @property
     def zones(self) -> dict[str, dict[str, int]]:
@@ -115,6 +122,7 @@ class FleetStatus:
         return {
             "now_ms": self.now_ms,
             "leader": _leader(self.leader, self.now_ms),
+            "consensus": self.consensus,
             "supervisors": [
                 {"name": one.name, "last_seen_ms": one.last_seen_ms, **one.info}
                 for one in self.supervisors

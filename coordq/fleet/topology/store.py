@@ -14,7 +14,7 @@ from coordq.stored_data import count_or_zero
 from coordq.wording import one_line
 
 HISTORY_MAX: Final = 32
-"""Versions that are kept; lua/topology/set.lua removes older ones."""
+"""Versions that are kept; lua/lib/topology.lua removes older ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,23 +49,35 @@ def set_topology(
     def read(reply: Any) -> int:
         done, version = reply
         if not done:
-            raise Conflict(
-                f"The topology is version {version} now, not {expected_version}: read it again.",
-                version=version,
-                expected=expected_version,
-            )
+            raise version_conflict(version, expected_version)
         return int(version)
 
     args = (
         "" if epoch is None else epoch,
         new_id(),
         "" if expected_version is None else expected_version,
+        *stored_texts(topology, by, reason),
+    )
+    return Call("topology/set", 0, args, read)
+
+
+def stored_texts(topology: Topology | None, by: str, reason: str) -> tuple[str, str, str, str]:
+    """The topology, who set it, why, and a summary, as they are stored."""
+    return (
         "" if topology is None else topology.to_text(),
         one_line(by) or "-",
         one_line(reason),
         "none: all agents may send to each other" if topology is None else topology.describe(),
     )
-    return Call("topology/set", 0, args, read)
+
+
+def version_conflict(version: int, expected: int | None) -> Conflict:
+    """The error for a change of a version that is not the current one."""
+    return Conflict(
+        f"The topology is version {version} now, not {expected}: read it again.",
+        version=version,
+        expected=expected,
+    )
 
 
 def get_topology(known: int | None = None) -> Call[TopologyVersion | None]:

@@ -39,9 +39,17 @@ def check_workers(client: Client) -> Iterator[DoctorFinding]:
 def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
     """The leader and the supervisors on standby, their settings and their clocks."""
     from coordq.fleet.election import get_leader
+    from coordq.fleet.store_binding import get_binding
 
     status = client.engine.run(get_leader())
     leader = status.leader
+    store = client.engine.run(get_binding()).url
+    yield from _check_election(store, status.supervisors)
+    if leader is None and store and status.supervisors:
+        message = "none of them is elected, so schedules do not run. See: coordq consensus status"
+        standby = [one.name for one in status.supervisors]
+        yield finding("supervisors", "warn", message, leader=None, standby=standby)
+        return
     if leader is None:
         message = (
             "none is running: tasks run, and workers take back expired claims; but schedules do "
@@ -58,6 +66,19 @@ def check_supervisors(client: Client) -> Iterator[DoctorFinding]:
     yield finding("supervisors", "ok", message, leader=leader.name, standby=standby)
     yield from _check_settings(leader, others)
     yield from _check_clocks(status.supervisors)
+
+
+def _check_election(store: str, supervisors: tuple[SupervisorInfo, ...]) -> Iterator[DoctorFinding]:
+    """How leaders are elected, and supervisors that cannot take part."""
+    problems = {one.name: one.info["problem"] for one in supervisors if one.info.get("problem")}
+    if not store and not problems:
+        return
+    message = f"through the consensus store {store}" if store else "in lease mode"
+    if problems:
+        each = ", ".join(f"{name} ({code})" for name, code in problems.items())
+        message += f"; these cannot lead: {each}. Check their --consensus, and see their logs"
+    grade: Grade = "warn" if problems else "ok"
+    yield finding("election", grade, one_line(message), consensus=store or None, problems=problems)
 
 
 def _check_settings(leader: Leader, others: list[SupervisorInfo]) -> Iterator[DoctorFinding]:
@@ -104,7 +125,7 @@ def check_read_only(client: Client) -> Iterator[DoctorFinding]:
     if mode is None:
         yield finding("read-only", "ok", "no: tasks can be enqueued and started", read_only=False)
         return
-    by = "an operator" if mode.by_operator else "the leader"
+    by = mode.role
     command = "Run: coordq fleet read-only off" if mode.by_operator else "See: coordq fleet status"
     reason = f" ({mode.reason})" if mode.reason else ""
     message = f"yes, by {by}, {mode.who}{reason}: no task is enqueued or started. {command}"

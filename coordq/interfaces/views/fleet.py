@@ -31,6 +31,7 @@ def fleet_fields(status: FleetStatus) -> Fields:
     fields: Fields = [
         ("leader", _leader(status)),
         ("supervisors", ", ".join(one.name for one in status.supervisors) or "none"),
+        ("election", status.election_mode),
         ("known", format_number(quorum.known) + (" (expected)" if quorum.expected else "")),
         ("reachable", _reachable(status)),
         ("quorum", format_number(quorum.quorum)),
@@ -46,6 +47,10 @@ def fleet_fields(status: FleetStatus) -> Fields:
 
 def _leader(status: FleetStatus) -> Cell:
     leader = status.leader
+    if leader is None and status.consensus and status.supervisors:
+        return Cell(
+            "no leader: the consensus store has elected none; see `coordq doctor`", "yellow"
+        )
     if leader is None:
         return Cell("no leader: workers recover by themselves; start `coordq supervisor`", "yellow")
     since, lease = format_age(leader.since_ms, status.now_ms), format_duration(leader.lease_left_ms)
@@ -65,7 +70,7 @@ def _mode(status: FleetStatus) -> Cell:
         return Cell(
             f"writable{' (forced by an operator)' if status.kept_writable else ''}", "green"
         )
-    by = "an operator" if mode.by_operator else "the leader"
+    by = mode.role
     reason = f": {mode.reason}" if mode.reason else ""
     since = format_age(mode.since_ms, status.now_ms)
     return Cell(one_line(f"read-only for {since} by {by}, {mode.who}{reason}"), "bold red")

@@ -38,6 +38,7 @@ class FleetSettings:
     namespace: str | None = None
     log_format: Format = "text"
     log_level: str = "info"
+    consensus: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +162,8 @@ def _environment(shared: FleetSettings, *overrides: dict[str, str]) -> dict[str,
         values |= pairs
     if shared.url:
         values["COORDQ_URL"] = shared.url
+    if shared.consensus:
+        values["COORDQ_CONSENSUS"] = shared.consensus
     if shared.namespace:
         values["COORDQ_NAMESPACE"] = shared.namespace
     return values

@@ -6,6 +6,7 @@ from typing import ClassVar, Final
 
 from coordq import clock
 from coordq.fleet.election import get_leader
+from coordq.fleet.store_binding import get_binding
 from coordq.runtime.supervisor.leader_service import ShardService
 from coordq.runtime.supervisor.promoter import Promoter
 from coordq.runtime.supervisor.reclaimer import LIMIT
@@ -23,6 +24,8 @@ class LeaderFallback(ShardService):
     """Promotes tasks, takes back expired claims and fires schedules.
 
     It needs no election and writes without an epoch: these scripts are safe for many callers.
+    With a consensus store it waits while no majority of the voters is known to answer, because
+    the other side of a partition may have a leader that fires the same schedules.
     """
 
     name: ClassVar[str] = "leader-fallback"
@@ -36,6 +39,9 @@ class LeaderFallback(ShardService):
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
         """Handles what is due on a shard; returns the seconds until the next check."""
         if (await term.run(get_leader())).leader is not None:
+            return CHECK_S
+        binding = await term.run(get_binding(shard))
+        if binding.store_id and not binding.has_majority:
             return CHECK_S
         due_in_s = await self._promoter.run_on_shard(term, shard)
         if self._reachable_for_s(shard) >= GRACE_S:

@@ -15,6 +15,7 @@ from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.fleet.spawner_registry import Facts, inbox_name
+from coordq.runtime.majority_guard import MajorityGuard
 from coordq.runtime.spawner.change_notifier import ChangeNotifier
 from coordq.runtime.spawner.commands import CommandHandler
 from coordq.runtime.spawner.launch_spec import FleetSettings, LaunchSpec
@@ -70,6 +71,8 @@ class Spawner:
             group = WorkerGroup(spec, redis=self._redis, changes=self._changes, form=form)
             self._groups[group.name] = group
         await self._redis.register()
+        if self._shared.consensus:
+            self._loops.start(MajorityGuard(engine, self._shared.consensus, name=name).run())
         self._commands = CommandHandler(
             self._groups, redis=self._redis, changes=self._changes, end=self._end
         )

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final
 
 from coordq import clock
 from coordq.client.operations.audit import Audit
-from coordq.client.operations.operation import Operation
+from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.engine.call import Call
 from coordq.runtime.supervisor.leader_service import ShardService
 from coordq.runtime.supervisor.term import LeadershipTerm
@@ -43,6 +43,7 @@ class AuditRun:
         if isinstance(step, Call):
             self._reply = await term.run(step)
         else:
+            assert isinstance(step, RedisCommand)
             self._reply = await term.engine.execute(step.shard, *step.words)
         return True
 

@@ -10,16 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Coroutine
 from dataclasses import replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.durations import format_duration
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.errors import CoordqError, StaleEpoch
+from coordq.errors import CoordqError, StaleEpoch, WrongConsensusStore
 from coordq.fleet.election import (
     ElectionReply,
     Leader,
@@ -62,6 +63,8 @@ class LeaderElection:
         """The leader, as far as this supervisor knows."""
         self.term: LeadershipTerm | None = None
         """Our own term, while it lasts."""
+        self.problem = ""
+        """The code of the error that keeps this supervisor from leading, if any."""
         self._engine = engine
         self._candidate = candidate
         self._callbacks = callbacks
@@ -110,19 +113,33 @@ class LeaderElection:
                 reply = await connection.run(
                     acquire_leadership(self._candidate_now(), above_epoch=self._min_epoch)
                 )
+        except WrongConsensusStore as error:
+            self._answered_at = clock.monotonic()
+            self._cannot_lead(error)
+            return None
         except (CoordqError, TimeoutError) as error:
             self._outage.failed(error)
             return None
-        self._answered_at = clock.monotonic()
+        self._answered_at, self.problem = clock.monotonic(), ""
         self._outage.answered()
         if not reply.is_leader:
             self._min_epoch = max(self._min_epoch, reply.leader.epoch)
             self._log_leader(reply.leader)
         return reply
 
+    def _cannot_lead(self, error: CoordqError) -> None:
+        """Log a refusal once, and end a term."""
+        if self.problem != error.code:
+            _log.error("cannot lead: %s", error)
+        self.problem = error.code
+        if self.term is not None:
+            self.term.end(str(error))
+
     def _candidate_now(self) -> LeaderCandidate:
         """The candidate with our clock's time, which `coordq doctor` compares with Redis's."""
         info = {**self._candidate.info, "clock_ms": clock.now_ms()}
+        if self.problem:
+            info["problem"] = self.problem
         return replace(self._candidate, info=info)
 
     async def _stand_by(self, connection: DedicatedConnection, leader: Leader) -> None:
@@ -156,11 +173,16 @@ class LeaderElection:
     async def _lead(self, connection: DedicatedConnection, leader: Leader, asked_at: float) -> None:
         """Lead until the term is over."""
         term = LeadershipTerm(self._engine, name=leader.name, epoch=leader.epoch)
-        self.term, self.leader = term, leader
+        self.leader = leader
+        await self._run_term(term, self._renew(connection, term, asked_at), self._begin(term))
+
+    async def _run_term(self, term: LeadershipTerm, *loops: Coroutine[Any, Any, None]) -> None:
+        """Run the loops of a term until it is over."""
+        self.term = term
         _log.info("leads with epoch %d", term.epoch)
         tasks = BackgroundTasks(partial(_on_failure, term))
-        tasks.start(self._renew(connection, term, asked_at))
-        tasks.start(self._begin(term))
+        for loop in loops:
+            tasks.start(loop)
         try:
             await term.wait_until_over()
             _log.warning("no longer leads: %s", term.reason)

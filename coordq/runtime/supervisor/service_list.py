@@ -12,6 +12,7 @@ from coordq.runtime.supervisor.promoter import Promoter
 from coordq.runtime.supervisor.reclaimer import Reclaimer
 from coordq.runtime.supervisor.scheduler import Scheduler
 from coordq.runtime.supervisor.settings import SupervisorSettings
+from coordq.runtime.supervisor.settings_copier import SettingsCopier
 from coordq.runtime.supervisor.stuck_flow_detector import StuckFlowDetector
 from coordq.runtime.supervisor.topology_reconciler import TopologyReconciler
 from coordq.runtime.supervisor.worker_monitor import WorkerMonitor
@@ -31,4 +32,5 @@ def services(settings: SupervisorSettings) -> list[LeaderService]:
         BusJanitor(),
         AgentMonitor(),
         TopologyReconciler(),
+        *([SettingsCopier()] if settings.consensus else []),
     ]

@@ -28,6 +28,8 @@ class SupervisorSettings:
     url: str | None = None
     """The address of Redis; None for COORDQ_URL or the embedded server."""
     namespace: str | None = None
+    consensus: str | None = dataclasses.field(default=None, repr=False)
+    """The address of the store that elects the leader; None for lease mode."""
     name: str = ""
     """Shown in lists; a suffix makes it unique. Empty for the host's name."""
     zone: str = ""
@@ -36,7 +38,8 @@ class SupervisorSettings:
     """How long a leader may lead without a confirmation; another one may lead after that."""
     on_minority: Literal["auto", "read-only", "continue"] = "auto"
     """What happens when most workers cannot be reached. auto: read-only if Redis has replicas,
-    because only then the others may be working on another Redis."""
+    because only then the others may be working on another Redis. With a consensus store the
+    voters count in place of the workers; read-only: both count; continue: neither."""
     audit_every_s: float = 60.0
     """How often the data is audited."""
     dead_retention_s: float = 0.0

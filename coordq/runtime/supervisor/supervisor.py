@@ -21,6 +21,7 @@ from coordq.runtime.supervisor.leader_election import LeaderElection
 from coordq.runtime.supervisor.service_list import services
 from coordq.runtime.supervisor.service_stats import ServiceStats
 from coordq.runtime.supervisor.settings import SupervisorSettings
+from coordq.runtime.supervisor.store_election import StoreElection
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.runtime.worker.shutdown import CLOSE_S
 from coordq.runtime.worker.spawner_link import SpawnerLink
@@ -57,7 +58,7 @@ class Supervisor:
             return await self._run(engine)
 
     async def _run(self, engine: AsyncEngine) -> int:
-        self._election = LeaderElection(engine, candidate=self._candidate(), callbacks=self)
+        self._election = self._new_election(engine)
         self._health = HealthServer(self._health_status, {"/backlog": BacklogEndpoint(engine).page})
         await self._health.start(self._settings.health_host, self._settings.health_port, log=_log)
         self._watch_signals()
@@ -70,6 +71,12 @@ class Supervisor:
         await self._health.close()
         _log.info("ended")
         return 1 if failed else 0
+
+    def _new_election(self, engine: AsyncEngine) -> LeaderElection:
+        url = self._settings.consensus
+        if url is None:
+            return LeaderElection(engine, candidate=self._candidate(), callbacks=self)
+        return StoreElection(engine, url, candidate=self._candidate(), callbacks=self)
 
     def _on_failure(self, error: BaseException) -> None:
         """End the process when the election fails, rather than go on without it."""
@@ -130,7 +137,7 @@ class Supervisor:
         term, leader = election.term, election.leader
         return {
             "healthy": healthy,
-            "ready": healthy,
+            "ready": healthy and not election.problem,
             "supervisor": self._name,
             "state": "leader" if term is not None else "stand-by",
             "leader": leader.name if leader is not None else None,

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
+
+if TYPE_CHECKING:
+    from coordq.client.consensus.fleet_store import FleetStore
 
 T = TypeVar("T")
 
@@ -14,8 +17,12 @@ T = TypeVar("T")
 class LeadershipTerm:
     """One term, from winning an election to losing it. Services write with its `epoch`."""
 
-    def __init__(self, engine: AsyncEngine, *, name: str, epoch: int) -> None:
+    def __init__(
+        self, engine: AsyncEngine, *, name: str, epoch: int, store: FleetStore | None = None
+    ) -> None:
         self.engine = engine
+        self.store = store
+        """The store that elected the leader; None in lease mode."""
         self.name = name
         """The supervisor that leads."""
         self.epoch = epoch

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from typing import ClassVar, Final
 
 from coordq import clock
+from coordq.client.consensus import fleet_settings
+from coordq.client.operations.run_operation import run_operation_async
 from coordq.errors import Conflict
 from coordq.fleet.agents import registry
 from coordq.fleet.agents.directory import AgentQuery, AgentView, Directory
@@ -71,7 +73,8 @@ class TopologyReconciler(LeaderService):
         self, term: LeadershipTerm, version: int, topology: Topology, why: str
     ) -> None:
         """Set a topology in place of a version, unless somebody else has replaced that."""
-        call = store.set_topology(
+        change = fleet_settings.set_topology(
+            term.store,
             check_topology(topology),
             expected_version=version,
             by=AUTHOR,
@@ -79,7 +82,7 @@ class TopologyReconciler(LeaderService):
             epoch=term.epoch,
         )
         try:
-            await term.run(call)
+            await run_operation_async(term.engine, change)
         except Conflict:  # the next round reads the new one
             self.counts["conflicts"] += 1
         else:

@@ -55,6 +55,8 @@ class WorkerMonitor(LeaderService):
     def __init__(self, settings: SupervisorSettings) -> None:
         super().__init__()
         self._on_minority = settings.on_minority
+        if settings.consensus and settings.on_minority == "auto":
+            self._on_minority = "continue"  # or both sides could stop: the voters decide
         self._zone = settings.zone or socket.gethostname()
         self._detector: FailureDetector | None = None
         self._saved_state = ""

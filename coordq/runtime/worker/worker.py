@@ -23,6 +23,7 @@ from coordq.engine.call import Call
 from coordq.fleet.spawner_registry import reply_to_command
 from coordq.runtime.executor.time_accounting import trimmed
 from coordq.runtime.health_server import HealthServer
+from coordq.runtime.majority_guard import MajorityGuard
 from coordq.runtime.outbox_relay import OutboxRelay, flush_outboxes
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import agent_counters, reload, remote_commands
@@ -38,6 +39,7 @@ from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.shutdown import Shutdown, ShutdownStage
 from coordq.runtime.worker.spawner_link import SpawnerLink
 from coordq.runtime.worker.stall_detector import StallDetector
+from coordq.settings import get as get_setting
 from coordq.work.events import add_event
 
 REDIS_TIMEOUT_S: Final = 1.0
@@ -142,6 +144,8 @@ class Worker:
             self._loops.start(
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
+        if store_url := get_setting("CONSENSUS"):
+            self._loops.start(MajorityGuard(self._engine, store_url, name=self._name).run())
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())
         detector = StallDetector(settings, child_pool=self._child_pool, on_stall=self._record_stall)

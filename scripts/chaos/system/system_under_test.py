@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import coordq
+from benchmarks.coordination.voter_cluster import VoterCluster
 from chaos.planted_bugs import copy_code_with_bug
 from chaos.settings import ChaosSettings
 from chaos.system import process_tree
@@ -120,6 +121,7 @@ class SystemUnderTest:
         self._stack = ExitStack()
         self._env = process_tree.environment()
         self.redis: RedisSetup
+        self.voters = VoterCluster(proxied=True)
         self.proxy: ProxyClient
         self.client: coordq.Client
 
@@ -150,9 +152,13 @@ class SystemUnderTest:
         self.client.bus.set_channel_capacity(
             BURST_TOPIC, max_entries=BURST_CAPACITY, max_bytes=1024 * 1024
         )
+        if settings.consensus:
+            self._stack.enter_context(self.voters)
         self._stack.callback(self._kill_all)
         if settings.bug:
             self._env = process_tree.environment(**copy_code_with_bug(settings.bug, folder / "bug"))
+        if settings.consensus:
+            self._env["COORDQ_CONSENSUS"] = self.voters.url
         self._add_processes(self._env)
         for process in self.processes.values():
             if process.kind != "producer":

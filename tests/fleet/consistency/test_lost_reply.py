@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import tests.fleet.consistency.lost_reply_agents
+import tests.fleet.consistency.lost_reply_binding
 import tests.fleet.consistency.lost_reply_members  # noqa: F401 - registers cases
 from tests.fleet.consistency.lost_reply_cases import CASES
 from tests.lost_reply import ENGINES, assert_one_effect, uncovered_scripts
@@ -23,4 +24,4 @@ def test_a_lost_reply_has_one_effect(
 
 def test_every_script_has_a_case(shard: ShardClient) -> None:
     """New scripts have to pass the same test."""
-    assert uncovered_scripts(CASES, shard, "fleet") == set()
+    assert uncovered_scripts(CASES, shard, "fleet", "consensus") == set()

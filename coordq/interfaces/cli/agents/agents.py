@@ -8,6 +8,9 @@ import click
 
 from coordq.errors import InvalidName
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
+from coordq.interfaces.cli.coordination.consensus_option import (
+    consensus_option,
+)
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
@@ -138,6 +141,7 @@ def agent_register(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     multiple=True,
     choices=("interests", "zone", "max-concurrency", "weight", "stand-ins"),
 )
+@consensus_option
 def agent_update(
     cli: GlobalOptions,
     *,
@@ -160,6 +164,7 @@ def agent_update(
 @click.argument("name")
 @option("--forget", "Delete its description, too.", is_flag=True)
 @yes_option
+@consensus_option
 def agent_unregister(cli: GlobalOptions, *, name: str, forget: bool, yes: bool) -> None:
     """Take an agent offline that does not run in a worker."""
     if forget:

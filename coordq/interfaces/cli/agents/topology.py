@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
+from coordq.interfaces.cli.coordination.consensus_option import (
+    consensus_option,
+)
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, PAIR
@@ -126,6 +129,7 @@ def _read(file: Path) -> Topology:
 @_topology_options
 @_expected_option
 @reason_option
+@consensus_option
 def topology_set(
     cli: GlobalOptions, *, expected_version: int | None, reason: str, **options: Any
 ) -> None:
@@ -242,6 +246,7 @@ def topology_history(cli: GlobalOptions) -> None:
 @topology_command.command("restore")
 @click.argument("version", type=int)
 @_expected_option
+@consensus_option
 def topology_restore(cli: GlobalOptions, *, version: int, expected_version: int | None) -> None:
     """Set an earlier version of the topology again."""
     restored = cli.client.topology.restore(
@@ -253,6 +258,7 @@ def topology_restore(cli: GlobalOptions, *, version: int, expected_version: int 
 @topology_command.command("clear")
 @_expected_option
 @reason_option
+@consensus_option
 def topology_clear(cli: GlobalOptions, *, expected_version: int | None, reason: str) -> None:
     """Remove the topology: all agents may talk to each other."""
     version = cli.client.topology.clear(

@@ -68,3 +68,17 @@ def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None)
     for name in () if group is None else group.split("/"):
         found = found.group(name)
     return found
+
+
+def export_consensus_url(cli: GlobalOptions, in_file: str | None = None) -> str | None:
+    """Checks the address of the store, and hands it to child processes, outside their arguments.
+
+    in_file: that of a fleet file, which only --consensus overrides. Raises InvalidURL.
+    """
+    url = in_file if cli.consensus is None and in_file is not None else consensus_url(cli)
+    if url is not None:
+        from coordq.engine.consensus.open_store import open_store
+
+        open_store(url)  # does not connect, but needs the extra of this kind of store
+        settings.export("CONSENSUS", url)
+    return url

@@ -23,6 +23,10 @@ from coordq import settings
 from coordq.background_tasks import BackgroundTasks
 from coordq.errors import CoordqError, InvalidInput
 from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.coordination.consensus_option import (
+    consensus_option,
+    export_consensus_url,
+)
 from coordq.interfaces.cli.errors import INTERRUPTED
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import QUEUES
@@ -50,6 +54,7 @@ DRAIN_S: Final = 5.0
     default=1,
 )
 @option("--queues -q", "Queues with weights. Default: all queues.", type=QUEUES, default=())
+@consensus_option
 def dev_command(
     cli: GlobalOptions,
     *,
@@ -63,6 +68,7 @@ def dev_command(
     is ./workers, or else the agents that come with coordq. Press Ctrl-C to end everything.
     """
     found = _find_targets(targets)
+    export_consensus_url(cli)
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _interrupt)
     environment = _environment(cli, cli.client)

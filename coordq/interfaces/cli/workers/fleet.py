@@ -21,6 +21,9 @@ SECTIONS: Final = {
         "read-only": CommandSpec(
             "workers.fleet_state", "Stop or resume all new work of the fleet."
         ),
+        "lease-mode": CommandSpec(
+            "workers.fleet_state", "Elect leaders in Redis again, without the consensus store."
+        ),
     },
     "Groups of workers on one machine": {
         "up": CommandSpec(

@@ -9,6 +9,10 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
+from coordq.interfaces.cli.coordination.consensus_option import (
+    consensus_option,
+    export_consensus_url,
+)
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import log_options
@@ -39,6 +43,7 @@ _control_options = option_group(
 @click.argument("file", type=click.Path(path_type=Path), default=FILE)
 @option("--name", "Name of the fleet. Default: as in the file, or the host's name.", default="")
 @option("--check", "Only check the file.", is_flag=True)
+@consensus_option
 @log_options
 def up_command(cli: GlobalOptions, *, file: Path, check: bool, **options: Any) -> None:
     """Run groups of workers, and restart those that crash.
@@ -80,6 +85,7 @@ def _settings(
         namespace=cli.namespace or fleet.namespace,
         log_format=log_format,
         log_level=log_level,
+        consensus=export_consensus_url(cli, fleet.consensus),
     )
 
 

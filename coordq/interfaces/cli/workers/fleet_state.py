@@ -1,10 +1,13 @@
-"""`coordq fleet status`, `ping`, `forget`, `expected-size` and `read-only`."""
+"""`coordq fleet status`, `ping`, `forget`, `expected-size`, `read-only` and `lease-mode`."""
 
 from __future__ import annotations
 
 import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.coordination.consensus_option import (
+    consensus_option,
+)
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
@@ -60,6 +63,7 @@ def forget_command(cli: GlobalOptions, *, name: str, yes: bool) -> None:
 
 @click.command("expected-size", cls=CLICommand)
 @click.argument("size", metavar="N|auto")
+@consensus_option
 def expected_size_command(cli: GlobalOptions, *, size: str) -> None:
     """Set how many workers the fleet should have.
 
@@ -89,3 +93,17 @@ def read_only_command(cli: GlobalOptions, *, state: str, reason: str) -> None:
     cli.print(
         {"read_only": state == "on", "changed": changed}, text if changed else f"{text}, as before"
     )
+
+
+@click.command("lease-mode", cls=CLICommand)
+@yes_option
+def lease_mode_command(cli: GlobalOptions, *, yes: bool) -> None:
+    """Elect leaders in Redis again, without the consensus store.
+
+    Use it to give up a store, or to move to another one. First stop the supervisors that use the
+    store. Topology, fleet size and overrides stay as Redis has them.
+    """
+    confirm("Leave the consensus store? During a partition, both sides could then lead.", yes=yes)
+    changed = cli.client.fleet.use_lease_mode()
+    text = "the fleet is in lease mode"
+    cli.print({"consensus": None, "changed": changed}, text if changed else f"{text}, as before")

@@ -7,6 +7,10 @@ from typing import Any, Final
 import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.coordination.consensus_option import (
+    consensus_option,
+    export_consensus_url,
+)
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import process_options
@@ -14,6 +18,7 @@ from coordq.interfaces.cli.shared_options import process_options
 _EXAMPLES: Final = """\b
 Examples:
   coordq supervisor --zone rack-7
+  coordq supervisor --consensus etcd://a,b,c
   coordq supervisor --dead-retention 30d --health-port 8071
 """
 
@@ -36,7 +41,8 @@ _FIELDS: Final = {
 )
 @option(
     "--on-minority",
-    "What to do when most workers are unreachable. auto: read-only if Redis has replicas.",
+    "What to do when most workers are unreachable. auto: read-only if Redis has replicas; "
+    "with a consensus store, read-only without a majority of its voters.",
     choices=("auto", "read-only", "continue"),
     default="auto",
 )
@@ -64,6 +70,7 @@ _FIELDS: Final = {
     type=DURATION,
     default="5m",
 )
+@consensus_option
 @process_options
 def supervisor_command(cli: GlobalOptions, **options: Any) -> None:
     """Elect a leader that runs schedules, watches workers and takes back expired claims.
@@ -77,5 +84,7 @@ def supervisor_command(cli: GlobalOptions, **options: Any) -> None:
     from coordq.runtime.supervisor.start import run_supervisor
 
     fields = {_FIELDS.get(name, name): value for name, value in options.items()}
-    settings = SupervisorSettings(url=cli.url, namespace=cli.namespace, **fields)
+    settings = SupervisorSettings(
+        url=cli.url, namespace=cli.namespace, consensus=export_consensus_url(cli), **fields
+    )
     raise click.exceptions.Exit(run_supervisor(settings))

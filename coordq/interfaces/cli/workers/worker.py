@@ -7,6 +7,10 @@ from typing import Any, Final
 import click
 
 from coordq.interfaces.cli.click_base import CLICommand, option
+from coordq.interfaces.cli.coordination.consensus_option import (
+    consensus_option,
+    export_consensus_url,
+)
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, PAIR, QUEUES
 from coordq.interfaces.cli.shared_options import process_options, worker_targets
@@ -66,6 +70,7 @@ _FIELDS: Final = {
     choices=("report", "kill"),
     default="report",
 )
+@consensus_option
 @process_options
 def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: Any) -> None:
     """Start a worker that runs tasks.
@@ -77,6 +82,7 @@ def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: A
     from coordq.runtime.worker.settings import WorkerSettings
     from coordq.runtime.worker.start import run_worker
 
+    export_consensus_url(cli)
     fields = {_FIELDS.get(name, name): value for name, value in options.items()}
     fields["labels"] = dict(fields["labels"])
     settings = WorkerSettings(

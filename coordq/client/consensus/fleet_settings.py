@@ -1,0 +1,79 @@
+"""Changes topology and fleet size: through the consensus store, or in lease mode with a replica."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeVar
+
+from coordq.client.operations.operation import Operation
+from coordq.engine.call import Call
+from coordq.engine.replication import replicated
+from coordq.errors import NotReplicated
+from coordq.fleet.membership.member_list import set_fleet_policy
+from coordq.fleet.store_binding import StoreBinding, get_binding
+from coordq.fleet.stored_settings import StoredSettings, StoredTopology
+from coordq.fleet.topology import store as topology_store
+from coordq.fleet.topology.topology import Topology
+
+if TYPE_CHECKING:
+    from coordq.client.consensus.fleet_store import FleetStore
+
+T = TypeVar("T")
+
+
+def write_in_lease_mode(call: Call[T]) -> Operation[T]:
+    """Runs a call; where Redis has a replica, with durability="replica".
+
+    Raises NotReplicated, and WrongConsensusStore if the fleet is not in lease mode.
+    """
+    binding: StoreBinding = yield get_binding()
+    result: T = yield replicated(call, _check_confirmed) if binding.has_replicas else call
+    return result
+
+
+def _check_confirmed(result: T, is_confirmed: bool) -> T:  # noqa: FBT001 - called by position
+    if not is_confirmed:
+        raise NotReplicated(
+            "The change is on the primary, but no replica has confirmed it, so a failover may "
+            "lose it. Check the replicas, and repeat it.",
+            ids=[],
+        )
+    return result
+
+
+def set_topology(
+    store: FleetStore | None,
+    topology: Topology | None,
+    *,
+    expected_version: int | None,
+    by: str,
+    reason: str,
+    epoch: int | None = None,
+) -> Operation[None]:
+    """Sets a valid topology, or removes it. epoch: that of a leader. Raises Conflict."""
+
+    def edit(settings: StoredSettings) -> Operation[StoredSettings]:
+        current = settings.topology
+        if expected_version not in (None, current.version):
+            raise topology_store.version_conflict(current.version, expected_version)
+        binding: StoreBinding = yield get_binding()
+        texts = topology_store.stored_texts(topology, by, reason)
+        new = StoredTopology(current.version + 1, binding.now_ms, *texts)
+        return settings if new.text == current.text else replace(settings, topology=new)
+
+    if store is None or not (yield from store.change(edit, epoch=epoch)):
+        call = topology_store.set_topology(
+            topology, expected_version=expected_version, by=by, reason=reason, epoch=epoch
+        )
+        yield from write_in_lease_mode(call)
+
+
+def set_expected_size(store: FleetStore | None, size: int) -> Operation[None]:
+    """Sets how many workers the fleet has; 0: count them."""
+
+    def edit(settings: StoredSettings) -> Operation[StoredSettings]:
+        yield from ()
+        return replace(settings, expected_size=size)
+
+    if store is None or not (yield from store.change(edit)):
+        yield from write_in_lease_mode(set_fleet_policy("expect", size))

@@ -1,0 +1,116 @@
+"""Binds the shards of a namespace to the consensus store that elects its supervisors.
+
+The first leader that a store elects binds them. Until an operator ends that, they refuse all other
+leaders, and changes of the fleet's settings that bypass the store. See lua/lib/store_binding.lua.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coordq.engine.call import Call
+from coordq.errors import Refused
+from coordq.fleet.election import LeaderCandidate
+from coordq.fleet.read_only import TTL_MS
+
+MAJORITY_VALID_MS: Final = 2000
+"""For so long nobody asks the voters again, after a process that does not lead has reached them."""
+GRACE_MS: Final = 3000
+"""For so long a shard stays writable without a majority: more than an election of etcd takes."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoreBinding:
+    """What a shard knows of its consensus store."""
+
+    store_id: str
+    """Empty in lease mode."""
+    url: str
+    """Without a password."""
+    has_majority: bool
+    """Whether a process that uses this shard has lately reached a majority of the voters."""
+    unbound_us: int
+    """When an operator last chose lease mode, in microseconds since 1970; 0: never."""
+    copying: int
+    """The version of the fleet's settings whose copy was last begun."""
+    copied: int
+    """The version whose copy was last completed."""
+    has_replicas: bool
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class ShardEpoch:
+    """What a candidate has to know of a shard."""
+
+    epoch: int
+    """A new leader needs a higher one."""
+    server: bytes
+    """Changes with each restart and failover."""
+    store_id: str
+    url: str
+
+
+def get_binding(shard: int = 0) -> Call[StoreBinding]:
+    """Reads the binding of a shard."""
+
+    def read(reply: Any) -> StoreBinding:
+        store_id, url, majority, unbound_us, copying, copied, replicas, now_ms = reply
+        store = _text(store_id), _text(url)
+        return StoreBinding(
+            *store, majority == 1, unbound_us, copying, copied, replicas == 1, now_ms
+        )
+
+    return Call("consensus/get_binding", shard, (), read)
+
+
+def register_candidate(shard: int, candidate: LeaderCandidate) -> Call[ShardEpoch]:
+    """Reads the epoch of a shard; shard 0 also lists the candidate as a supervisor."""
+
+    def read(reply: Any) -> ShardEpoch:
+        epoch, server, store_id, url = reply
+        return ShardEpoch(epoch, server, _text(store_id), _text(url))
+
+    args = (candidate.name, candidate.lease_ms, "" if shard else json.dumps(candidate.info))
+    return Call("consensus/register_candidate", shard, args, read)
+
+
+def confirm_leader(
+    shard: int, leader: LeaderCandidate, *, epoch: int, server: bytes, store_id: str, url: str
+) -> Call[bool]:
+    """Tells a shard whom the store has elected. Raises StaleEpoch, WrongConsensusStore.
+
+    server: that of `register_candidate`. The caller must check its lease after reading it.
+    """
+    on_minority = ({"on_minority": "auto"} | leader.settings)["on_minority"]
+    settings = "" if shard else json.dumps(leader.settings)
+    args = (epoch, server, store_id, url, leader.lease_ms, leader.name, on_minority, settings)
+    return Call("consensus/confirm_leader", shard, args, bool)
+
+
+def report_majority(shard: int, store_id: str, *, reached: bool, by: str) -> Call[bool]:
+    """Reports whether a majority of the voters answers; true when the shard is read-only for it."""
+    args = (store_id, int(reached), MAJORITY_VALID_MS if reached else TTL_MS, GRACE_MS, by)
+    return Call("consensus/report_majority", shard, args, lambda reply: reply == 1)
+
+
+def unbind(shard: int) -> Call[bool]:
+    """Returns a shard to lease mode; true when it was bound. Raises Refused while one leads."""
+
+    def read(reply: Any) -> bool:
+        changed, leader = reply
+        if leader:
+            raise Refused(
+                f"Supervisor {_text(leader)} leads through the consensus store, and would bind the "
+                "fleet to it again. Stop all supervisors that use the store first.",
+                leader=_text(leader),
+            )
+        return bool(changed)
+
+    return Call("consensus/unbind", shard, (), read)
+
+
+def _text(stored: bytes) -> str:
+    return stored.decode(errors="replace")
