@@ -13,7 +13,6 @@ from coordq.client.consensus.log_slots import LogSlots
 from coordq.client.consensus.log_writer import LogWriter
 from coordq.client.consensus.register_scope import RegisterScope, gather_all
 from coordq.consensus.store import ConsensusStoreProtocol
-from coordq.engine.consensus.open_store import open_store
 from coordq.errors import ClientClosed, NoConsensusStore
 
 T = TypeVar("T")
@@ -35,7 +34,8 @@ class ScopeAddress(NamedTuple):
 class StoreConnections:
     """Opens stores when they are needed, and ends all that uses them when it is closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, open_store: Callable[[str], ConsensusStoreProtocol]) -> None:
+        self._open_store = open_store
         self._stores: dict[str, ConsensusStoreProtocol] = {}
         self._elections: dict[object, Election] = {}
         self._calls: set[asyncio.Future[object]] = set()
@@ -52,7 +52,7 @@ class StoreConnections:
                 " that it prints as COORDQ_CONSENSUS or connect(consensus=...)."
             )
         if address.url not in self._stores:
-            self._stores[address.url] = open_store(address.url)
+            self._stores[address.url] = self._open_store(address.url)
         return RegisterScope(self._stores[address.url], address.prefix, address.timeout_s)
 
     def _new_log(self, address: ScopeAddress, name: str) -> LogWriter:

@@ -23,6 +23,7 @@ from coordq.client.consensus.store_connections import ScopeAddress, StoreConnect
 from coordq.consensus.election import LeaderInfo
 from coordq.consensus.registry import RegistryEntry
 from coordq.consensus.store import ConsensusStatus, ConsensusStoreProtocol, VoterStatus
+from coordq.engine.consensus.open_store import open_store
 from coordq.engine.redis_url import parse
 from coordq.errors import ClientClosed, Conflict, InvalidOption
 from coordq.names import check_name
@@ -235,7 +236,9 @@ class AsyncConsensusAPI(AsyncConsensusGroup):
     """The top group of a namespace. It owns the connections, which open on first use."""
 
     def __init__(self, url: str | None, namespace: str, timeout_s: float = 10.0) -> None:
-        super().__init__(AsyncConsensusRunner(), ScopeAddress(url, f"{namespace}/user/", timeout_s))
+        super().__init__(
+            AsyncConsensusRunner(open_store), ScopeAddress(url, f"{namespace}/user/", timeout_s)
+        )
         self.internal = AsyncConsensusGroup(
             self._runner, ScopeAddress(url, internal_prefix(namespace), timeout_s)
         )

@@ -25,6 +25,7 @@ from coordq.client.sync_api.coordination.leader_term import LeaderTerm
 from coordq.consensus.election import LeaderInfo
 from coordq.consensus.registry import RegistryEntry
 from coordq.consensus.store import ConsensusStatus, ConsensusStoreProtocol, VoterStatus
+from coordq.engine.consensus.open_store import open_store
 from coordq.engine.redis_url import parse
 from coordq.errors import ClientClosed, Conflict, InvalidOption
 from coordq.names import check_name
@@ -231,7 +232,9 @@ class ConsensusAPI(ConsensusGroup):
     """The top group of a namespace. It owns the connections, which open on first use."""
 
     def __init__(self, url: str | None, namespace: str, timeout_s: float = 10.0) -> None:
-        super().__init__(ConsensusRunner(), ScopeAddress(url, f"{namespace}/user/", timeout_s))
+        super().__init__(
+            ConsensusRunner(open_store), ScopeAddress(url, f"{namespace}/user/", timeout_s)
+        )
         self.internal = ConsensusGroup(
             self._runner, ScopeAddress(url, internal_prefix(namespace), timeout_s)
         )

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from coordq.client.consensus.store_connections import StoreConnections
 from coordq.client.sync_api.loop_runner import LoopRunner
+from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.loop_local import LoopLocal
 
 R = TypeVar("R")
@@ -17,9 +18,9 @@ R = TypeVar("R")
 class ConsensusRunner:
     """Gives each call the connections of the event loop that it runs on."""
 
-    def __init__(self) -> None:
+    def __init__(self, open_store: Callable[[str], ConsensusStoreProtocol]) -> None:
         self._loop = LoopRunner()
-        self._connections = LoopLocal(StoreConnections)
+        self._connections = LoopLocal(lambda: StoreConnections(open_store))
 
     def run(self, work: Callable[[StoreConnections], Coroutine[Any, Any, R]]) -> R:
         """Returns the result of `work`. Raises ClientClosed."""
