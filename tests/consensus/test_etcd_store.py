@@ -19,6 +19,7 @@ from benchmarks.coordination.etcd_cluster import EtcdCluster, find_etcd
 from benchmarks.coordination.ports import reserve_ports
 from chaos.system import process_tree
 from coordq import errors
+from coordq.engine.consensus.etcd_endpoints import REQUEST_TIMEOUT_MIN_S
 from coordq.engine.consensus.etcd_store import PAGE_KEYS
 from coordq.engine.consensus.store_url import parse_store_url
 from tests.consensus.stores import (
@@ -83,6 +84,18 @@ async def test_a_change_arrives_by_a_watch(etcd: EtcdCluster, namespace: str) ->
             return changed == register
 
         await wait_until_async(is_pushed)
+
+
+@in_event_loop
+async def test_the_timeout_follows_a_slow_link(
+    etcd: EtcdCluster, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a fixed short one, no request would ever succeed here."""
+    async with opened(etcd.url) as store:
+        await put(store, namespace, b"a")
+        monkeypatch.setattr(etcd.proxies[0], "reply_delay_s", 1.1 * REQUEST_TIMEOUT_MIN_S)
+
+        assert (await put(store, namespace, b"b", 1)).written
 
 
 @in_event_loop

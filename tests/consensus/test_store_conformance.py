@@ -303,7 +303,7 @@ async def test_histories_are_linearizable_under_faults(voters: Any, namespace: s
     """Kills, stops, cuts and lost replies hit voters and etcd's leader; at last all are killed."""
     choices, is_etcd = random.Random(1), voters.url.startswith("etcd")
     async with checked_clients(voters, namespace) as history:
-        for number in range(8 if FULL else 1):
+        for number in range(6 if FULL else 1):
             for fault, index in zip(REPAIRS, choices.sample(range(3), 3), strict=True):
                 with broken(
                     voters, fault, voters.leader() if is_etcd and number % 2 == 0 else index

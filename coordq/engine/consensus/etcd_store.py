@@ -42,8 +42,8 @@ class EtcdStore:
         self._members = EtcdMembers(self._endpoints, barrier=partial(self._read_fresh, ""))
         self._last_seen: dict[str, _StoredRegister] = {}
         """Without values. It saves a write the read of the write ids; etcd checks it."""
-        self._unconfirmed: dict[tuple[str, bytes], int] = {}
-        """By key and write id: how many requests may have applied a write without a reply."""
+        self._unconfirmed: dict[tuple[str, bytes], None] = {}
+        """Key and id of the writes that a request may have applied without a reply."""
 
     async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
         read = self._read_stale if stale else self._read_fresh
@@ -97,7 +97,7 @@ class EtcdStore:
             raise _outcome_unknown(key, error.message) from None
         finally:
             if sent:
-                _remember(self._unconfirmed, name, len(sent))
+                _remember(self._unconfirmed, name, None)
         outcome = write.outcome(register)
         if outcome == "unknown" and (sent or repeated):
             raise _outcome_unknown(key, f"{KEPT_WRITE_IDS} or more writes have followed it.")
