@@ -51,6 +51,8 @@ if TYPE_CHECKING:
     from coordq.consensus.election import LeaderInfo as LeaderInfo
     from coordq.consensus.log import LogEntry as LogEntry
     from coordq.consensus.registry import RegistryEntry as RegistryEntry
+    from coordq.engine.gossip.values import GossipEvent as GossipEvent
+    from coordq.engine.gossip.values import GossipMember as GossipMember
     from coordq.errors import CoordqError as CoordqError
     from coordq.fleet.consensus_advice import ConsensusAdvice as ConsensusAdvice
     from coordq.fleet.consensus_advice import advise_consensus as advise_consensus
@@ -108,6 +110,8 @@ _MODULE_OF = {
     "Flow": "coordq.work.flow.flow",
     "FlowHandle": "coordq.client.sync_api.flows",
     "ConsumerGroup": "coordq.bus.consumer_group",
+    "GossipEvent": "coordq.engine.gossip.values",
+    "GossipMember": "coordq.engine.gossip.values",
     "INJECTED": "coordq.work.handlers.injection",
     "JudgeList": "coordq.consensus.byzantine.judge_list",
     "Message": "coordq.bus.message",

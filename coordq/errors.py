@@ -252,6 +252,12 @@ class VoterFailed(CoordqError):
     """The server of a voter did not start, or has ended. The message says why. Facts: path."""
 
 
+class GossipUnreachable(CoordqError, ConnectionError):
+    """No gossip member answers. Check the seeds, the key and the namespace."""
+
+    exit_code = 4
+
+
 class NoMajority(CoordqError, ConnectionError):
     """No majority of the voters answers. Nothing was changed; see `coordq consensus status`."""
 

@@ -64,6 +64,18 @@ finally:
     dev.terminate()
     dev.communicate()
 """,
+    "gossip": """
+import coordq, os, subprocess, time
+os.environ["COORDQ_GOSSIP_KEY"] = subprocess.check_output(["coordq", "gossip", "key"], text=True)
+with coordq.connect() as client:
+    with subprocess.Popen(["coordq", "supervisor", "--gossip", "127.0.0.1:0"]) as supervisor:
+        try:
+            while supervisor.poll() is None and not client.fleet.status().supervisors:
+                time.sleep(0.05)
+            assert {one.kind for one in client.gossip.members()} == {"client", "supervisor"}
+        finally:
+            supervisor.terminate()
+""",
     "http": """
 import coordq, http.server, os, subprocess, threading
 server = http.server.HTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler)

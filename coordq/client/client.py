@@ -25,7 +25,8 @@ def connect(
     redis_timeout: seconds for which a call tries to reach Redis before it raises RedisUnreachable.
     consensus: the store of `client.consensus`, etcd://a,b,c or quorum://a,b,c; it is contacted on
         first use. Default: COORDQ_CONSENSUS, or none.
-    gossip: members through which `client.gossip` joins, as HOST:PORT,HOST:PORT.
+    gossip: members through which `client.gossip` joins, as HOST:PORT,HOST:PORT. Default:
+        COORDQ_GOSSIP, or those that Redis knows.
 
     Raises InvalidURL, RedisUnreachable, RedisAccessDenied, ServerTooOld, EvictionEnabled,
     SchemaMismatch.

@@ -24,12 +24,14 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_valida
 from pydantic_core import ErrorDetails
 
 from coordq.config_file import unknown_key
+from coordq.engine.gossip.addresses import parse_bind, parse_member_address, parse_seeds
 from coordq.errors import InvalidFleetFile, InvalidName
 from coordq.file_reader import parse, read_text
 from coordq.fleet.fleet_file_fields import (
     DAY_S,
     URL,
     Environment,
+    FilledText,
     Flag,
     Name,
     Namespace,
@@ -195,6 +197,27 @@ class SupervisorConfig(Table):
     restart: RestartConfig = Field(default_factory=RestartConfig)
 
 
+class GossipConfig(Table):
+    """Makes each worker, and the supervisor, a gossip member."""
+
+    bind: FilledText
+    """HOST:FIRST-LAST, or HOST:0 for any ports: each process takes a free one."""
+    advertise: FilledText = ""
+    """The host at which other machines reach this one."""
+    seeds: FilledText = ""
+    """Members to join, as "a:7946,b:7946", besides those in Redis."""
+
+    @model_validator(mode="after")
+    def _check_addresses(self) -> Self:
+        host, ports = parse_bind(self.bind)
+        if len(ports) == 1 and ports[0]:
+            raise ValueError(f'each process needs a port: write bind = "{host}:7946-7999"')
+        if self.advertise and parse_member_address(self.advertise)[1]:
+            raise ValueError("each process has its own port: write advertise without one")
+        parse_seeds(self.seeds)
+        return self
+
+
 class FleetFile(Table):
     """The content of a fleet file."""
 
@@ -207,6 +230,7 @@ class FleetFile(Table):
     """Default of all groups."""
     environment: Environment = Field(default_factory=dict)
     supervisor: SupervisorConfig | None = None
+    gossip: GossipConfig | None = None
     groups: dict[str, GroupConfig] = Field(default_factory=dict)
 
     @model_validator(mode="after")

@@ -180,6 +180,7 @@ def _filled(text: str, info: ValidationInfo) -> str:
 
 Flag = Annotated[bool, PlainValidator(_flag)]
 Text = Annotated[str, PlainValidator(_text)]
+FilledText = Annotated[str, PlainValidator(lambda value, info: _filled(_text(value), info))]
 Name = Annotated[str, PlainValidator(_name)]
 Namespace = Annotated[str, PlainValidator(_namespace)]
 URL = Annotated[str, PlainValidator(_url)]

@@ -49,6 +49,7 @@ EVENTS = (
     "worker-joined",
     "worker-left",
     "worker-suspect",
+    "worker-cut-off",
     "worker-healthy",
     "worker-flapping",
     "worker-dead",

@@ -23,7 +23,7 @@ from benchmarks import (
     tasks,
     time_to_agent,
 )
-from benchmarks.coordination import consensus, elections, verdicts
+from benchmarks.coordination import consensus, elections, gossip, verdicts
 from benchmarks.redis_server import BenchmarkServer
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
@@ -39,6 +39,8 @@ STEPS: dict[str, Step] = {
     "startup": lambda _: tasks.start_up(),
     "scale": scaling.cost_by_backlog,
     "cluster": lambda _: cluster.compare_primaries(),
+    "gossip": lambda _: gossip.convergence(),
+    "gossip-false-deaths": lambda _: gossip.false_deaths(),
     "flows": flows.flows,
     "fairness": fairness.fairness,
     "limits": limits.limits,
@@ -53,7 +55,7 @@ STEPS: dict[str, Step] = {
     "elections": lambda _: elections.elections(),
     "consensus": lambda _: consensus.consensus(),
 }
-ONCE = ("elections", "verdicts", "consensus")
+ONCE = ("gossip", "gossip-false-deaths", "elections", "verdicts", "consensus")
 """These repeat what they measure, so by default they run once."""
 LONG = (
     *ONCE,

@@ -33,6 +33,7 @@ from coordq.work.queue import NamespaceStats
 
 if TYPE_CHECKING:
     from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
+    from coordq.client.async_api.coordination.gossip import AsyncGossipAPI
     from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
     from coordq.client.async_api.coordination.verdicts import AsyncVerdictsAPI
 
@@ -41,6 +42,7 @@ class AsyncClient(AsyncAPIBase):
     """A connection to a namespace, which event loops may share. Made by `connect_async`."""
 
     _consensus: AsyncConsensusAPI
+    _gossip: AsyncGossipAPI
 
     def __init__(
         self, engine: AsyncEngine, *, consensus: str | None = None, gossip: str | None = None
@@ -111,6 +113,15 @@ class AsyncClient(AsyncAPIBase):
 
         return AsyncVerdictsAPI(self._engine, self.judges)
 
+    @property
+    def gossip(self) -> AsyncGossipAPI:
+        """Live members, their metadata and small broadcasts; they work while Redis is down."""
+        if "_gossip" not in vars(self):
+            from coordq.client.async_api.coordination.gossip import AsyncGossipAPI
+
+            vars(self).setdefault("_gossip", AsyncGossipAPI(self._engine, self.gossip_seeds))
+        return self._gossip
+
     async def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
         return await self._run(read_stats(self._shards))
@@ -129,6 +140,8 @@ class AsyncClient(AsyncAPIBase):
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
         if "_consensus" in vars(self):
             await self._consensus.close()
+        if "_gossip" in vars(self):
+            await self._gossip.close()
         await self.bus.close()
         await self.tasks.close()
         await self.flows.close()

@@ -34,6 +34,7 @@ from coordq.work.queue import NamespaceStats
 
 if TYPE_CHECKING:
     from coordq.client.sync_api.coordination.consensus import ConsensusAPI
+    from coordq.client.sync_api.coordination.gossip import GossipAPI
     from coordq.client.sync_api.coordination.judges import JudgesAPI
     from coordq.client.sync_api.coordination.verdicts import VerdictsAPI
 
@@ -42,6 +43,7 @@ class Client(APIBase):
     """A connection to a namespace, which threads may share. Made by `connect`."""
 
     _consensus: ConsensusAPI
+    _gossip: GossipAPI
 
     def __init__(
         self, engine: Engine, *, consensus: str | None = None, gossip: str | None = None
@@ -112,6 +114,15 @@ class Client(APIBase):
 
         return VerdictsAPI(self._engine, self.judges)
 
+    @property
+    def gossip(self) -> GossipAPI:
+        """Live members, their metadata and small broadcasts; they work while Redis is down."""
+        if "_gossip" not in vars(self):
+            from coordq.client.sync_api.coordination.gossip import GossipAPI
+
+            vars(self).setdefault("_gossip", GossipAPI(self._engine, self.gossip_seeds))
+        return self._gossip
+
     def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
         return self._run(read_stats(self._shards))
@@ -130,6 +141,8 @@ class Client(APIBase):
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
         if "_consensus" in vars(self):
             self._consensus.close()
+        if "_gossip" in vars(self):
+            self._gossip.close()
         self.bus.close()
         self.tasks.close()
         self.flows.close()

@@ -57,6 +57,8 @@ def rejoined(before: Member, info: WorkerInfo, now_ms: int) -> LeaderEvent:
     """A worker that was declared dead, or whose zone was cut off, sends heartbeats again."""
     partitioned = before.health is WorkerHealth.PARTITIONED
     why = f"its zone {before.zone} was cut off" if partitioned else "it had been declared dead"
+    if before.health is WorkerHealth.CUT_OFF:
+        why = "it was cut off from Redis"
     away = format_duration(now_ms - before.last_beat_ms)
     detail = f"back after {away} as incarnation {info.incarnation}; {why}"
     return "worker-rejoined", before.name, detail
@@ -91,6 +93,24 @@ def crashed(verdict: FailureClassification) -> LeaderEvent:
     """A worker is declared dead."""
     detail = f"declared dead: {verdict.evidence}; its tasks are retried when their leases end"
     return "worker-dead", verdict.members[0], detail
+
+
+def cut_off(member: Member, now_ms: int) -> LeaderEvent:
+    """Redis does not hear a worker, but gossip does."""
+    detail = (
+        "alive, but cut off from Redis: it answers by gossip, and has sent no heartbeat for "
+        f"{format_duration(now_ms - member.last_beat_ms)}; its tasks are retried when their leases "
+        "end"
+    )
+    return "worker-cut-off", member.name, detail
+
+
+def lost_by_gossip(member: Member, *, alive_in_zone: int) -> LeaderEvent:
+    """A worker that was cut off has crashed."""
+    detail = "declared dead: it was cut off from Redis, and is silent in gossip too"
+    if alive_in_zone:
+        detail += f", unlike {pluralize(alive_in_zone, 'worker')} of zone {member.zone}"
+    return "worker-dead", member.name, detail
 
 
 def straggler(name: str, zone: str) -> LeaderEvent:

@@ -3,6 +3,9 @@
 It has no clock and does no I/O. Each round gives it a `FleetSnapshot`; it answers with events, and
 with changes of the member list, from which the next leader continues. Times are by the clock of
 Redis, so neither a worker's clock nor the leader's decides about anybody.
+
+Heartbeats alone decide whether and when a worker is unreachable. Gossip then says why: it has
+crashed, it is alive but cut off from Redis, or it is gone with its zone.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from coordq.durations import format_duration
+from coordq.engine.gossip.values import GossipEvent
 from coordq.fleet.leader_events import LeaderEvent
 from coordq.fleet.membership import event_texts
 from coordq.fleet.membership.failure_classification import (
@@ -20,6 +24,7 @@ from coordq.fleet.membership.failure_classification import (
     FailureClassification,
     classify,
 )
+from coordq.fleet.membership.gossip_view import GossipView
 from coordq.fleet.membership.member_list import (
     FleetSnapshot,
     Member,
@@ -69,6 +74,7 @@ class FailureDetector:
     ) -> None:
         self.workers = TrackedWorkers()
         self.state = DetectorState()
+        self._gossip = GossipView()
         self._name = name
         self._zone = zone
         self._on_minority = on_minority
@@ -96,8 +102,14 @@ class FailureDetector:
 
     # -- one round ---------------------------------------------------------------------------------
 
-    def update(self, snapshot: FleetSnapshot, *, ours: bool = True) -> DetectorResult:
-        """Judge the fleet. ours: whether this supervisor took the last snapshot."""
+    def update(
+        self, snapshot: FleetSnapshot, *, ours: bool = True, gossip: Iterable[GossipEvent] = ()
+    ) -> DetectorResult:
+        """Judge the fleet. ours: whether this supervisor took the last snapshot.
+
+        gossip: the events of this supervisor's gossip member since the last call.
+        """
+        self._gossip.update(gossip, snapshot.now_ms)
         found = DetectorResult()
         if snapshot.member_count != self.workers.stored:
             found.members_changed = True
@@ -110,6 +122,7 @@ class FailureDetector:
         self._reset_silences(snapshot.now_ms, gap)
         self._remove_stopped(snapshot, found)
         self._judge_silences(snapshot.now_ms, found)
+        self._apply_gossip(snapshot.now_ms, found)
         self._heal_partitions(snapshot.now_ms, found)
         self._forget_crashed(snapshot.now_ms, found)
         self._update_read_only(snapshot, found)
@@ -303,8 +316,12 @@ class FailureDetector:
         for worker in members:
             worker.member = replace(worker.member, last_beat_ms=worker.last_seen_ms)
             self.workers.put(worker, health, now_ms, verb="dead")
+        evidence = verdict.evidence + self._gossip.evidence(verdict.members)
+        verdict = replace(verdict, evidence=evidence)
+        alive = self._is_cut_off(members[0], now_ms)  # `_apply_gossip` reports that
         if verdict.kind == "crash":
-            found.events.append(event_texts.crashed(verdict))
+            if not alive:
+                found.events.append(event_texts.crashed(verdict))
             return
         partition = self.state.partitions.get(verdict.zone)
         if partition is None:
@@ -313,10 +330,48 @@ class FailureDetector:
             self.state.partitions[verdict.zone] = partition
             found.new_partitions.append(partition)
             found.events.append(("partition-detected", verdict.zone, verdict.evidence))
-        else:
+        elif not alive:
             found.events.append(("worker-dead", verdict.members[0], verdict.evidence))
         for worker in members:
             partition.add_worker(worker.member)
+
+    # -- gossip ------------------------------------------------------------------------------------
+
+    def _is_cut_off(self, worker: TrackedWorker, now_ms: int) -> bool:
+        return self._gossip.is_cut_off(worker.member.name, now_ms - worker.last_seen_ms)
+
+    def _apply_gossip(self, now_ms: int, found: DetectorResult) -> None:
+        """Tell the unreachable workers apart. It never touches one that sends heartbeats."""
+        silent = [one for one in self.workers.members.values() if not one.member.health.reachable]
+        alive_by_zone = Counter(
+            one.member.zone
+            for one in silent
+            if one.member.health is WorkerHealth.CUT_OFF and self._gossip.is_alive(one.member.name)
+        )
+        for worker in silent:
+            member = worker.member
+            if member.health is not WorkerHealth.CUT_OFF and self._is_cut_off(worker, now_ms):
+                self.workers.put(worker, WorkerHealth.CUT_OFF, now_ms)
+                found.events.append(event_texts.cut_off(member, now_ms))
+            elif member.health is not WorkerHealth.DEAD and self._gossip.is_lost(member.name):
+                self._on_lost_by_gossip(worker, alive_by_zone[member.zone], now_ms, found)
+
+    def _on_lost_by_gossip(
+        self, worker: TrackedWorker, alive_in_zone: int, now_ms: int, found: DetectorResult
+    ) -> None:
+        """Silent in both: it has crashed, unless those that were cut off with it are gone too."""
+        member = worker.member
+        if member.health is WorkerHealth.PARTITIONED and not (
+            alive_in_zone and self._gossip.knows(member.name)
+        ):
+            return
+        partition = self.state.partitions.get(member.zone)
+        if partition is not None and member.name in partition.missing and not alive_in_zone:
+            self.workers.put(worker, WorkerHealth.PARTITIONED, now_ms)
+            return
+        self._remove_from_partitions(member.name)
+        self.workers.put(worker, WorkerHealth.DEAD, now_ms)
+        found.events.append(event_texts.lost_by_gossip(member, alive_in_zone=alive_in_zone))
 
     # -- recovery ----------------------------------------------------------------------------------
 
@@ -326,6 +381,8 @@ class FailureDetector:
             found.info_needed |= set(partition.returned)
             for name in sorted(partition.stragglers(now_ms, beat_ms=beat_ms)):
                 partition.mark_crashed(name)
+                if self.workers.members[name].member.health is WorkerHealth.CUT_OFF:
+                    continue  # alive, and from now on cut off alone
                 self.workers.put(self.workers.members[name], WorkerHealth.DEAD, now_ms)
                 found.events.append(event_texts.straggler(name, partition.zone))
             if partition.settled(now_ms, beat_ms=beat_ms):

@@ -34,11 +34,13 @@ class WorkerHealth(StrEnum):
     """It has been silent for so long that it counts as crashed."""
     PARTITIONED = "partitioned"
     """It went silent together with much of its zone."""
+    CUT_OFF = "cut-off"
+    """Redis does not hear it, but gossip does."""
 
     @property
     def reachable(self) -> bool:
         """Whether it counts as reachable."""
-        return self not in {WorkerHealth.DEAD, WorkerHealth.PARTITIONED}
+        return self not in {WorkerHealth.DEAD, WorkerHealth.PARTITIONED, WorkerHealth.CUT_OFF}
 
 
 @dataclass(frozen=True, slots=True)

@@ -141,6 +141,8 @@ class TrackedWorkers:
         self.members[worker.member.name] = worker
         planned, _ = self._changes.get(worker.member.name, ("", None))
         keep: Verb = "add" if planned == "add" and verb == "set" else verb
+        if planned == "dead" and not health.reachable:
+            keep = "dead"  # it is not unregistered yet
         self._changes[worker.member.name] = (keep, worker.member)
 
     def remove(self, name: str) -> None:

@@ -75,6 +75,9 @@ SECTIONS: Final[Sections] = {
             "coordination.consensus",
             "Run voters, and use the keys, logs and leaders of a consensus store.",
         ),
+        "gossip": CommandSpec(
+            "coordination.gossip", "See who is alive and spread small news, without Redis."
+        ),
         "advise": CommandSpec(
             "agents.advise", "Recommend a consensus strategy for a number of agents."
         ),

@@ -39,6 +39,17 @@ process_options = option_group(
     option(
         "--zone", "Host, rack or site that fails as a whole. Default: the host's name.", default=""
     ),
+    option(
+        "--gossip HOST:PORT",
+        "Be a gossip member at this address. Port 0 or FIRST-LAST: a free one.",
+        default="",
+    ),
+    option("--gossip-advertise HOST[:PORT]", "Where other members reach it.", default=""),
+    option(
+        "--gossip-seeds HOST:PORT,...",
+        "Members to join besides those in Redis, also COORDQ_GOSSIP.",
+        default="",
+    ),
     option("--health-port", "Port for /healthz; 0: any free port.", type=click.IntRange(0, 65535)),
     option("--health-host", default="127.0.0.1"),
     log_options,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.clock import monotonic, now_ms
 from coordq.durations import format_duration
 from coordq.errors import CoordqError
-from coordq.interfaces.doctor import fleet_checks, task_checks
+from coordq.interfaces.doctor import fleet_checks, gossip_checks, task_checks
 from coordq.interfaces.doctor.finding import DoctorFinding, Grade, finding
 from coordq.interfaces.views.text_format import format_number, format_size
 from coordq.wording import pluralize
@@ -263,6 +263,7 @@ CHECKS: Final = {
     "workers": fleet_checks.check_workers,
     "supervisors": fleet_checks.check_supervisors,
     "read-only": fleet_checks.check_read_only,
+    "gossip": gossip_checks.check_gossip,
     "queues": _check_queues,
     "tasks": task_checks.check_tasks,
     "schedules": task_checks.check_schedules,

@@ -30,6 +30,7 @@ STYLES: Final = {
     "worker-joined": "green",
     "worker-left": "dim",
     "worker-suspect": "yellow",
+    "worker-cut-off": "red",
     "worker-healthy": "green",
     "worker-flapping": "yellow",
     "worker-dead": "bold red",

@@ -17,7 +17,7 @@ NO_SUPERVISOR: Final = (
     "no supervisor runs, so rates are not measured; tasks run all the same. "
     "Start one: `coordq supervisor`"
 )
-WORST_FIRST: Final = ("partitioned", "dead", "suspect", "flapping", "healthy")
+WORST_FIRST: Final = ("partitioned", "dead", "cut-off", "suspect", "flapping", "healthy")
 
 
 def fleet_lines(status: FleetStatus) -> list[Cell]:
@@ -48,7 +48,7 @@ def _health_line(status: FleetStatus) -> Cell:
     for counts in status.zones.values():
         totals.update(counts)
     each = "; ".join(f"zone {zone}: {health_text(counts)}" for zone, counts in status.zones.items())
-    failed = totals.keys() & {"partitioned", "dead"}
+    failed = totals.keys() & {"partitioned", "dead", "cut-off"}
     doubtful = totals.keys() & {"suspect", "flapping"}
     style = "bold red" if failed else "yellow" if doubtful else ""
     return Cell(one_line(f"workers: {health_text(totals)} ({each})"), style)

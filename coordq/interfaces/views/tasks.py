@@ -237,6 +237,7 @@ HEALTH_STYLES: Final = {
     "flapping": "yellow",
     "dead": "bold red",
     "partitioned": "bold red",
+    "cut-off": "bold red",
 }
 
 

@@ -86,6 +86,7 @@ def _of_group(name: str, group: GroupConfig, fleet: FleetFile, shared: FleetSett
         *_flag("threads", group.threads),
         *_flag("queues", ",".join(f"{queue}:{weight}" for queue, weight in group.queues)),
         *_flag("zone", group.zone or fleet.zone),
+        *_gossip_flags(fleet),
         *_flag("heartbeat-interval", group.heartbeat_interval),
         *_flag("lease", group.lease),
         *_flag("max-tasks-per-child", group.limits.max_tasks_per_child),
@@ -122,6 +123,7 @@ def _of_supervisor(chosen: SupervisorConfig, fleet: FleetFile, shared: FleetSett
         *_flag("dead-retention", chosen.dead_retention),
         *_flag("event-retention", chosen.event_retention),
         *_flag("stuck-after", chosen.stuck_after),
+        *_gossip_flags(fleet),
         *_flag("health-port", chosen.health_port),
         *_flag("health-host", chosen.health_host),
     ]
@@ -138,6 +140,16 @@ def _of_supervisor(chosen: SupervisorConfig, fleet: FleetFile, shared: FleetSett
         start_s=SUPERVISOR_START_S,
         is_supervisor=True,
         exclusive=bool(chosen.health_port),
+    )
+
+
+def _gossip_flags(fleet: FleetFile) -> tuple[str, ...]:
+    if fleet.gossip is None:
+        return ()
+    return (
+        *_flag("gossip", fleet.gossip.bind),
+        *_flag("gossip-advertise", fleet.gossip.advertise),
+        *_flag("gossip-seeds", fleet.gossip.seeds),
     )
 
 

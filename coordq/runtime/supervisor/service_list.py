@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coordq.runtime.process_gossip import ProcessGossip
 from coordq.runtime.supervisor.agent_monitor import AgentMonitor
 from coordq.runtime.supervisor.auditor import Auditor
 from coordq.runtime.supervisor.bus_janitor import BusJanitor
@@ -18,10 +19,12 @@ from coordq.runtime.supervisor.topology_reconciler import TopologyReconciler
 from coordq.runtime.supervisor.worker_monitor import WorkerMonitor
 
 
-def services(settings: SupervisorSettings) -> list[LeaderService]:
+def services(
+    settings: SupervisorSettings, *, gossip: ProcessGossip | None = None
+) -> list[LeaderService]:
     """The services of one supervisor, in the order in which they start."""
     return [
-        WorkerMonitor(settings),
+        WorkerMonitor(settings, gossip=gossip),
         Reclaimer(),
         Promoter(),
         Scheduler(),

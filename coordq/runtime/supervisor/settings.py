@@ -48,6 +48,12 @@ class SupervisorSettings:
     """Events older than this are deleted; 0: only those above the limit of about 8,000 entries."""
     stuck_after_s: float = 300.0
     """A flow is reported as stuck if nothing in it has ended for so long, and nothing can go on."""
+    gossip: str = ""
+    """HOST:PORT of its gossip member; the port may be 0 or FIRST-LAST. Empty for no gossip."""
+    gossip_advertise: str = ""
+    """HOST or HOST:PORT at which others reach the member, if that differs."""
+    gossip_seeds: str = ""
+    """Members to join, as `a:7946,b:7946`, besides those in Redis. Empty for COORDQ_GOSSIP."""
     health_port: int | None = None
     """Serve /healthz and /readyz on this port; 0 for any free port, None for no server."""
     health_host: str = "127.0.0.1"

@@ -16,6 +16,7 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.fleet.election import LeaderCandidate
 from coordq.runtime import exit_deadline
 from coordq.runtime.health_server import HealthServer
+from coordq.runtime.process_gossip import GossipStatus, ProcessGossip
 from coordq.runtime.supervisor.backlog_endpoint import BacklogEndpoint
 from coordq.runtime.supervisor.leader_election import LeaderElection
 from coordq.runtime.supervisor.service_list import services
@@ -38,8 +39,9 @@ class Supervisor:
     def __init__(self, settings: SupervisorSettings, *, name: str) -> None:
         self._settings = settings
         self._name = name
+        self._gossip = ProcessGossip(settings, name=name, kind="supervisor")
         self._started_ms = clock.now_ms()
-        self._services = services(settings)
+        self._services = services(settings, gossip=self._gossip)
         self._services.append(ServiceStats(self._services))
         self._stopping = asyncio.Event()
         self._tasks = BackgroundTasks(self._on_failure)
@@ -54,7 +56,7 @@ class Supervisor:
             settings.url, namespace=settings.namespace, name=f"coordq:{self._name}"
         )
         engine.redis_timeout_s = REDIS_TIMEOUT_S
-        async with engine:
+        async with engine, self._gossip.running(engine):
             return await self._run(engine)
 
     async def _run(self, engine: AsyncEngine) -> int:
@@ -62,6 +64,7 @@ class Supervisor:
         self._health = HealthServer(self._health_status, {"/backlog": BacklogEndpoint(engine).page})
         await self._health.start(self._settings.health_host, self._settings.health_port, log=_log)
         self._watch_signals()
+        self._gossip.publish(self._gossip_status)
         _log.info("started: pid %d, Redis %s", os.getpid(), engine.address)
         self._tasks.start(self._election.run())
         await self._stopping.wait()
@@ -94,6 +97,7 @@ class Supervisor:
             "zone": settings.zone or host,
             "version": coordq.__version__,
             "started_ms": self._started_ms,
+            **self._gossip.info,
             "settings": settings.of_the_leader(),
         }
         return LeaderCandidate(self._name, settings.lease_ms, settings.of_the_leader(), info)
@@ -128,6 +132,9 @@ class Supervisor:
         await asyncio.gather(*(service.stop() for service in self._services))
 
     # -- status --------------------------------------------------------------------------------
+
+    def _gossip_status(self) -> GossipStatus:
+        return GossipStatus(cut_off=self._election.silent_s() > self._settings.lease_s)
 
     def _health_status(self) -> dict[str, Any]:
         """The answer to health checks. A stand-by is as ready as a leader: it can take over."""

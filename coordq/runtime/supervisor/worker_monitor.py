@@ -26,6 +26,7 @@ from coordq.fleet.membership.member_list import (
     update_members,
 )
 from coordq.fleet.membership.partition import Partition, read_detector_state
+from coordq.runtime.process_gossip import ProcessGossip
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.partition_counters import read_counters, stale_outcomes_since
 from coordq.runtime.supervisor.settings import SupervisorSettings
@@ -52,8 +53,11 @@ class WorkerMonitor(LeaderService):
 
     name: ClassVar[str] = "worker-monitor"
 
-    def __init__(self, settings: SupervisorSettings) -> None:
+    def __init__(
+        self, settings: SupervisorSettings, *, gossip: ProcessGossip | None = None
+    ) -> None:
         super().__init__()
+        self._gossip = gossip
         self._on_minority = settings.on_minority
         if settings.consensus and settings.on_minority == "auto":
             self._on_minority = "continue"  # or both sides could stop: the voters decide
@@ -92,7 +96,10 @@ class WorkerMonitor(LeaderService):
             self.counts["unanswered"] += 1
             return RETRY_S  # soon: the effects of an outage show best right after it
         await self._ask_server(term, detector, snapshot)
-        found = detector.update(snapshot, ours=0 < snapshot.last_read_ms <= self._own_ms)
+        heard = self._gossip.events(from_start=self._detector is None) if self._gossip else []
+        found = detector.update(
+            snapshot, ours=0 < snapshot.last_read_ms <= self._own_ms, gossip=heard
+        )
         if found.members_changed:
             await self._read_members(term, detector)
             return AGAIN_S

@@ -61,6 +61,12 @@ class WorkerSettings:
     """Replace a child that uses more memory, in MiB; 0 for never."""
     drain_timeout_s: float = 30.0
     """How long running tasks may go on after the first TERM."""
+    gossip: str = ""
+    """HOST:PORT of its gossip member; the port may be 0 or FIRST-LAST. Empty for no gossip."""
+    gossip_advertise: str = ""
+    """HOST or HOST:PORT at which others reach the member, if that differs."""
+    gossip_seeds: str = ""
+    """Members to join, as `a:7946,b:7946`, besides those in Redis. Empty for COORDQ_GOSSIP."""
     health_port: int | None = None
     """Serve /healthz and /readyz on this port; 0 for any free port, None for no server."""
     health_host: str = "127.0.0.1"

@@ -25,6 +25,7 @@ from coordq.runtime.executor.time_accounting import trimmed
 from coordq.runtime.health_server import HealthServer
 from coordq.runtime.majority_guard import MajorityGuard
 from coordq.runtime.outbox_relay import OutboxRelay, flush_outboxes
+from coordq.runtime.process_gossip import GossipStatus, ProcessGossip
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import agent_counters, reload, remote_commands
 from coordq.runtime.worker.agent_registrar import AgentRegistrar
@@ -45,6 +46,8 @@ from coordq.work.events import add_event
 REDIS_TIMEOUT_S: Final = 1.0
 """The parent repeats its calls itself, because each must report what is true at that moment."""
 LAST_CALLS_S: Final = 3.0
+CUT_OFF_BEATS: Final = 2
+"""After so many intervals without an answer of Redis it says so by gossip."""
 
 _log = logging.getLogger("coordq.worker")
 
@@ -58,6 +61,7 @@ class Worker:
         self._spawn = spawn
         self._settings = settings
         self._name = name
+        self._gossip = ProcessGossip(settings, name=name, kind="worker")
         self._host = socket.gethostname()
         self._started_ms = clock.now_ms()
         self._ended = asyncio.Event()
@@ -86,7 +90,7 @@ class Worker:
         self._engine = await open_async_engine(
             settings.url, namespace=settings.namespace, name=f"coordq:{self._name}"
         )
-        async with self._engine:
+        async with self._engine, self._gossip.running(self._engine):
             return await self._run()
 
     async def _run(self) -> int:
@@ -146,6 +150,7 @@ class Worker:
             )
         if store_url := get_setting("CONSENSUS"):
             self._loops.start(MajorityGuard(self._engine, store_url, name=self._name).run())
+        self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())
         detector = StallDetector(settings, child_pool=self._child_pool, on_stall=self._record_stall)
@@ -322,6 +327,7 @@ class Worker:
             "labels": settings.labels,
             "version": coordq.__version__,
             "started_ms": self._started_ms,
+            **self._gossip.info,
             "concurrency": settings.concurrency,
             "slots": settings.concurrency * settings.processes,
             "processes": settings.processes,
@@ -338,6 +344,15 @@ class Worker:
             "by_agent": agent_counters.to_json(done.by_agent),
             "children": [child.status() for child in self._child_pool.children],
         }
+
+    def _gossip_status(self) -> GossipStatus:
+        settings, pool = self._settings, self._child_pool
+        agents = [agent for child in pool.children for agent in child.agents]
+        return GossipStatus(
+            cut_off=self._heartbeat.silent_s() > CUT_OFF_BEATS * settings.beat_s,
+            load=pool.running() / (settings.concurrency * settings.processes),
+            capabilities=[name for agent in agents for name in agent["capabilities"]],
+        )
 
     def _health_status(self) -> dict[str, Any]:
         """The answer to health checks."""

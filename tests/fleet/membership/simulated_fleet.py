@@ -9,6 +9,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from coordq.engine.gossip.values import GossipEvent
 from coordq.fleet.leader_events import LeaderEvent
 from coordq.fleet.membership.failure_detector import DetectorResult, FailureDetector
 from coordq.fleet.membership.member_list import FleetPolicy, FleetSnapshot, Member, WorkerInfo
@@ -56,6 +57,8 @@ class SimulatedFleet:
     events: list[LeaderEvent] = field(default_factory=list)
     policy: FleetPolicy = field(default_factory=FleetPolicy)
     found: DetectorResult = field(default_factory=DetectorResult)
+    gossip: list[GossipEvent] = field(default_factory=list)
+    """What the leader hears by gossip in its next round."""
     look_ms: int = 500
     redis_down: bool = False
     leader_down: bool = False
@@ -136,7 +139,8 @@ class SimulatedFleet:
             },
             policy=self.policy,
         )
-        self.found = self.detector.update(sight, ours=ours)
+        self.found = self.detector.update(sight, ours=ours, gossip=self.gossip)
+        self.gossip = []
         if self.found.members_changed:
             self.detector.load_members(self.members, self.members)
             self.next_look_ms = self.now_ms + 50

@@ -73,8 +73,15 @@ def _print_sent(cli: GlobalOptions, name: str, command: str, effect: str) -> Non
 
 
 def _print_workers(cli: GlobalOptions) -> None:
-    workers = cli.client.workers.list()
-    notes = worker_notes(cli.client.fleet.status())
+    from coordq.work.queue import WorkerView
+
+    workers, status = cli.client.workers.list(), cli.client.fleet.status()
+    notes, listed = worker_notes(status), {worker.name for worker in workers}
+    workers += [  # they run too, but Redis has no info of them
+        WorkerView(one.name, one.silence_ms, {"state": "cut-off", "zone": one.zone})
+        for one in status.workers
+        if one.health == "cut-off" and one.name not in listed
+    ]
     if cli.json:
         health = {name: {"health": notes[name][0]} for name in notes}
         print_json([{**worker.to_json(), **health.get(worker.name, {})} for worker in workers])

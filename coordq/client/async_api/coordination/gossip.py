@@ -1,0 +1,102 @@
+"""`client.gossip`: who is alive, and small news, from member to member without Redis."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator
+from typing import Final
+
+from coordq import clock, settings
+from coordq.client import arguments
+from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.async_api.concurrency import run_in_thread, sleep
+from coordq.client.gossip_seeds import find_seeds
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.gossip.addresses import parse_seeds
+from coordq.engine.gossip.gossip_node import GossipSubscription
+from coordq.engine.gossip.values import GossipEvent, GossipMember
+from coordq.fleet.gossip.client_member import ClientMember, check_metadata
+from coordq.fleet.gossip.local_member import LocalMember, encode_broadcast
+
+POLL_S: Final = 0.05
+
+
+class AsyncGossipAPI(AsyncAPIBase):
+    """The client as a gossip member: it joins with its first call, and leaves when it is closed.
+
+    The seeds are `connect(gossip=)`, else COORDQ_GOSSIP; without both the first call asks Redis for
+    them. Nothing else needs Redis. All methods raise GossipUnreachable if no seed answers, and
+    InvalidSetting without a key or without the extra `gossip`.
+    """
+
+    def __init__(self, engine: AsyncEngine, seeds: str | None = None) -> None:
+        super().__init__(engine)
+        self._seeds = parse_seeds(settings.get("GOSSIP", "") if seeds is None else seeds)
+        self._member = ClientMember(self._namespace)
+
+    async def join(self) -> str:
+        """Joins now, if it has not yet, and returns the name of this client's member."""
+        return (await self._joined()).node.name
+
+    async def members(
+        self, *, zone: str | None = None, capability: str | None = None, gone: bool = False
+    ) -> list[GossipMember]:
+        """Returns the members that are alive or suspected, this client included, sorted by name.
+
+        zone, capability: only members that have it.
+        gone: also the workers and supervisors that this client saw die or leave in the last hour.
+        """
+        return (await self._joined()).members(zone=zone, capability=capability, gone=gone)
+
+    def events(self, *, timeout: float | None = None) -> AsyncIterator[GossipEvent]:
+        """Yields changes of other members, and their broadcasts, from this call on.
+
+        A client that has not joined yet does so when the iteration begins. A consumer that falls
+        4,096 events behind gets `events-lost`, and should read `members` again.
+
+        timeout: seconds after which the iteration ends; None: never. Raises InvalidTime.
+        """
+        timeout_s, member = arguments.timeout("timeout", timeout), self._member.joined
+        subscription = None if member is None else member.node.subscribe()
+        return self._read(subscription, math.inf if timeout_s is None else timeout_s)
+
+    async def broadcast(self, data: bytes | str) -> None:
+        """Sends up to 256 bytes to all other members: at most once each, in no particular order.
+
+        Text is sent as UTF-8. Right after joining it waits until the others know the sender: 1 s,
+        and 1 s more for each 200 members. Raises PayloadTooLarge and InvalidMessage.
+        """
+        encoded = encode_broadcast(data)
+        member = await self._joined()
+        await run_in_thread(lambda: member.broadcast(encoded))
+
+    async def set_metadata(self, /, **changes: str | None) -> None:
+        """Sets entries of this client's metadata; None removes one. Later members get it too.
+
+        All keys and values together may have 512 bytes. Raises PayloadTooLarge and InvalidOption.
+        """
+        check_metadata(changes)
+        member = await self._joined()
+        await run_in_thread(lambda: member.update_metadata(changes))
+
+    async def close(self) -> None:
+        """Leaves. Closing the client does that."""
+        await run_in_thread(self._member.close)
+
+    async def _joined(self) -> LocalMember:
+        if (member := self._member.joined) is not None:
+            return member
+        seeds = self._seeds or tuple((await self._run(find_seeds(self._namespace))).values())
+        return await run_in_thread(lambda: self._member.join(seeds))
+
+    async def _read(
+        self, subscription: GossipSubscription | None, timeout_s: float
+    ) -> AsyncIterator[GossipEvent]:
+        subscription = subscription or (await self._joined()).node.subscribe()
+        deadline = clock.monotonic() + timeout_s
+        while True:
+            for event in await run_in_thread(subscription.pending_events):
+                yield event
+            if clock.monotonic() >= deadline:
+                return
+            await sleep(POLL_S)

@@ -1,0 +1,1 @@
+"""Gossip: one member on the network, and the values that it reports."""

@@ -1,0 +1,147 @@
+"""`coordq gossip`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from coordq import clock, settings
+from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.global_options import GlobalOptions
+from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.views.table import Cell, Column, Row, print_json_line, print_text
+
+if TYPE_CHECKING:
+    from coordq.engine.gossip.values import GossipMember
+    from coordq.fleet.gossip.local_member import LocalMember
+
+_COLUMNS: Final = (
+    Column("Member"),
+    Column("Kind", drop=3),
+    Column("State"),
+    Column("Address", drop=2),
+    Column("Zone", drop=1),
+    Column("Metadata", truncate=True),
+)
+_seeds_option = option(
+    "--seeds HOST:PORT,...", "Members to join, also COORDQ_GOSSIP. Default: ask Redis.", default=""
+)
+
+
+@click.group("gossip", cls=CLIGroup)
+def gossip_command(_cli: GlobalOptions) -> None:
+    """See who is alive and spread small news, without Redis.
+
+    The commands join as a member while they run. They need the key of the others, in
+    COORDQ_GOSSIP_KEY or in the file COORDQ_GOSSIP_KEY_FILE.
+    """
+
+
+@gossip_command.command("key")
+def gossip_key(cli: GlobalOptions) -> None:
+    """Print a new secret key, to be shared by all members."""
+    from coordq.fleet.gossip.keyring import new_key
+
+    key = new_key()
+    cli.print({"key": key}, key)
+
+
+@gossip_command.command("members")
+@option("--zone", "Only members of this zone.")
+@option("--capability", "Only members with this capability.")
+@_seeds_option
+def gossip_members(
+    cli: GlobalOptions, *, zone: str | None, capability: str | None, seeds: str
+) -> None:
+    """List the members that are alive or suspected."""
+    own = _join(cli, seeds)
+    members = own.members(zone=zone, capability=capability)
+    others = [one for one in members if one.name != own.node.name]
+    cli.print_table(others, _COLUMNS, _rows, empty="There are no such members.")
+
+
+@gossip_command.command("events")
+@option("--timeout", "End after this time. Default: never.", type=DURATION)
+@_seeds_option
+def gossip_events(cli: GlobalOptions, *, timeout: float | None, seeds: str) -> None:
+    """Print changes of members, and broadcasts, as they are heard."""
+    from coordq.engine.gossip.values import GossipEvent
+
+    subscription = _join(cli, seeds).node.subscribe(wait_s=0.2)
+    deadline = clock.monotonic() + (math.inf if timeout is None else timeout)
+    while clock.monotonic() < deadline:
+        if not isinstance(event := subscription.receive(), GossipEvent):
+            continue
+        if cli.json:
+            print_json_line(event)
+        else:
+            detail = event.to_json()["data"] if event.kind == "broadcast" else _pairs(event.member)
+            print_text((event.kind, event.member.name, detail))
+
+
+@gossip_command.command("broadcast")
+@click.argument("text")
+@_seeds_option
+def gossip_broadcast(cli: GlobalOptions, *, text: str, seeds: str) -> None:
+    """Send up to 256 bytes to all members; none confirms it."""
+    from coordq.fleet.gossip.local_member import encode_broadcast
+    from coordq.wording import pluralize
+
+    data = encode_broadcast(text)
+    own = _join(cli, seeds)
+    own.broadcast(data)
+    others = len(own.members()) - 1
+    cli.print({"bytes": len(data), "members": others}, f"sent to {pluralize(others, 'member')}")
+
+
+@gossip_command.command("rotate-key")
+@option("--timeout", "How long each step waits for the members.", type=DURATION, default="2m")
+@_seeds_option
+def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None:
+    """Replace the key while the members run.
+
+    It rewrites COORDQ_GOSSIP_KEY_FILE three times, and each time waits until all members have read
+    it. Copy the file to machines that do not share it. An interrupted rotation is safe, and this
+    command continues it.
+    """
+    from coordq.fleet.gossip.key_rotation import rotate_key
+
+    def print_step(text: str) -> None:
+        if not cli.json:
+            print_text(text, err=True)
+
+    own = _join(cli, seeds)
+    rotate_key(own, timeout_s=timeout, on_step=print_step)
+    key_id = own.node.key_ids()[0]
+    cli.print({"key_id": key_id}, f"all members use only the new key, whose id is {key_id}")
+
+
+def _join(cli: GlobalOptions, given: str) -> LocalMember:
+    """Joins until the command ends. With seeds it does not connect to Redis."""
+    from coordq.client.gossip_seeds import find_seeds
+    from coordq.client.operations.run_operation import run_operation
+    from coordq.engine.gossip.addresses import parse_seeds
+    from coordq.engine.redis_url import parse
+    from coordq.fleet.gossip.local_member import LocalMember
+
+    namespace = parse(cli.url, namespace=cli.namespace).namespace
+    seeds = parse_seeds(given or settings.get("GOSSIP", ""))
+    seeds = seeds or tuple(run_operation(cli.client.engine, find_seeds(namespace)).values())
+    member = LocalMember.join_as_client(namespace, seeds)
+    click.get_current_context().call_on_close(member.close)
+    return member
+
+
+def _rows(members: Iterable[GossipMember]) -> Iterable[Row]:
+    for one in members:
+        state = "cut-off" if one.cut_off and one.state == "alive" else one.state
+        cell = Cell(state, "green" if state == "alive" else "yellow")
+        yield one.name, one.kind, cell, one.address, one.zone or "-", _pairs(one, "kind", "zone")
+
+
+def _pairs(member: GossipMember, *omitted: str) -> str:
+    pairs = sorted(member.metadata.items())
+    return " ".join(f"{key}={value}" for key, value in pairs if key not in omitted) or "-"

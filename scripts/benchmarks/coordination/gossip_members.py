@@ -1,0 +1,139 @@
+"""Many gossip members in one process, with the settings of coordq, steered through a pipe."""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import subprocess
+import sys
+import time
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Self
+
+from coordq import clock, settings
+from coordq.engine.gossip.gossip_node import GossipNode
+from coordq.fleet.gossip.keyring import read_keyring
+
+POLL_S = 0.02
+TIMEOUT_S = 120
+METADATA = {"load": "0.00"}
+
+
+class MemberProcess:
+    """The process, from outside. It ends with its parent. Commands: the methods of `MemberHost`."""
+
+    def __init__(self, key: str) -> None:
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "benchmarks.coordination.gossip_members"],
+            cwd=Path(__file__).parents[2],
+            env=settings.environment(COORDQ_GOSSIP_KEY=key),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            start_new_session=True,  # scheduled as a service of its own, like a worker
+        )
+
+    def send(self, *command: Any) -> None:
+        """Starts a command."""
+        print(json.dumps(command), file=self._process.stdin, flush=True)
+
+    def result(self) -> Any:
+        """Waits for the result of the oldest command."""
+        line = self._process.stdout.readline() if self._process.stdout else ""
+        if not line:
+            raise RuntimeError("A process of gossip members has ended: see its output above.")
+        return json.loads(line)
+
+    def call(self, *command: Any) -> Any:
+        """Runs a command."""
+        self.send(*command)
+        return self.result()
+
+    def kill(self) -> None:
+        """Sends SIGKILL."""
+        self._process.kill()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with suppress(BrokenPipeError), self._process:
+            self.kill()
+
+
+class MemberHost:
+    """The process, from inside."""
+
+    def __init__(self) -> None:
+        self._nodes: list[GossipNode] = []
+
+    def add(self, name: str, seed: str, namespace: str = "bench") -> str:
+        """Starts a member and joins `seed`, unless that is empty; returns its address."""
+        keys = read_keyring(None).keys
+        node = GossipNode(
+            name, namespace=namespace, keys=keys, bind="127.0.0.1:0", metadata=METADATA
+        )
+        self._nodes.append(node)
+        if seed and not any(node.join([seed]) for _ in range(10)):
+            raise RuntimeError(f"{name} cannot join {seed}")
+        return node.address
+
+    def complete(self, size: int, seed: str) -> bool:
+        """Whether each member knows `size` members; those that do not ask the seed."""
+        behind = [node for node in self._nodes if len(node.members()) < size]
+        for node in behind:
+            node.join([seed])
+        return not behind
+
+    def usage(self) -> tuple[int, float]:
+        """The packets received and the CPU seconds used so far."""
+        return sum(node.packets_received() for node in self._nodes), sum(os.times()[:2])
+
+    def set_load(self, load: str) -> float:
+        """Changes the metadata of the first member; returns when."""
+        began = clock.monotonic()
+        self._nodes[0].set_metadata(METADATA | {"load": load})
+        return began
+
+    def wait_for(self, name: str, fact: str) -> float:
+        """Returns when the last member knew that `name` has this state, or this load."""
+
+        def knows(node: GossipNode) -> bool:
+            member = node.member(name)
+            if member is None:
+                return fact == "dead"
+            return fact in {member.state, member.metadata.get("load")}
+
+        deadline = clock.monotonic() + TIMEOUT_S
+        for node in self._nodes:
+            while not knows(node) and clock.monotonic() < deadline:
+                time.sleep(POLL_S)
+        return clock.monotonic()
+
+    def count_events(self, seconds: float) -> dict[str, int]:
+        """Counts the events of all members by kind, for that time."""
+        subscriptions = [node.subscribe() for node in self._nodes]
+        counts: Counter[str] = Counter()
+        deadline = clock.monotonic() + seconds
+        while (left := deadline - clock.monotonic()) > 0:
+            time.sleep(min(left, 10))
+            counts.update(event.kind for one in subscriptions for event in one.pending_events())
+        return counts
+
+
+def main() -> None:
+    """Runs commands until the pipe is closed."""
+    files, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(files, min(most, 8192)), most))
+    host = MemberHost()
+    for line in sys.stdin:
+        name, *arguments = json.loads(line)
+        print(json.dumps(getattr(host, name)(*arguments)), flush=True)
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()
