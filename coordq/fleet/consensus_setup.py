@@ -14,8 +14,8 @@ def store(voters: int) -> Lines:
     """A consensus store of so many voters."""
     hosts = _hosts("voter", voters)
     return (
-        "# on all machines, with a secret of your own:",
-        "export COORDQ_CONSENSUS_PASSWORD=SECRET",
+        "# once; give all machines the same two values:",
+        "export COORDQ_CONSENSUS_PASSWORD=$(openssl rand -hex 16)",
         f"export COORDQ_CONSENSUS=quorum://{hosts}",
         f"# on each of voter-1 to voter-{voters}:",
         "coordq consensus up --bind 0.0.0.0:7379",
@@ -45,6 +45,7 @@ def groups(voters: int) -> Lines:
 def fleet(*, gossip: bool = False) -> Lines:
     """Workers and supervisors on several machines, and a check of it all."""
     key = (
+        "# on all machines:",
         "pip install 'coordq[gossip]'",
         "# once; give all machines the same key:",
         "export COORDQ_GOSSIP_KEY=$(coordq gossip key)",

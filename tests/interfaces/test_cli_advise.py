@@ -57,7 +57,8 @@ def parse(words: list[str]) -> click.Context:
 
 @pytest.mark.parametrize(
     "needs",
-    ["2", "5", "12 --independent"],
+    ["2", "5", "40", "500", "12 --independent", "64 --consistency eventual",
+     "4 --faults byzantine", "99 --faults byzantine"],
 )  # fmt: skip
 def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
     """Each is parsed by the command itself, and each address names as many voters as advised."""

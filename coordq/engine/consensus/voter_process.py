@@ -117,8 +117,8 @@ class VoterProcess:
         if not self.is_running:
             output = data_dir.last_words(self.directory, self._log_from) or "nothing"
             raise self._failed(
-                f"has ended. Its last output: {output}. Read {data_dir.LOG} there, and start it "
-                "again with the same directory."
+                f"has ended. Its last output: {output.rstrip('.')}. "
+                f"Read {data_dir.LOG} there, and start it again with the same directory."
             )
 
     def __enter__(self) -> Self:

@@ -48,7 +48,8 @@ def measure_speed(url: str, calls: int) -> dict[str, float]:
 def measure_pauses(cluster: Cluster, faults: Sequence[str], fault_s: float) -> dict[str, float]:
     """Writers count up one register while one voter at a time fails and returns.
 
-    A pause is a time in which no write was acknowledged. A fault lasts `fault_s` beyond the pause.
+    A pause is a time in which no write was acknowledged. A fault, and the time after it, each last
+    `fault_s` and then until writes go on.
     """
     acknowledged: list[tuple[float, int]] = []
     done, windows = threading.Event(), []
@@ -61,17 +62,17 @@ def measure_pauses(cluster: Cluster, faults: Sequence[str], fault_s: float) -> d
                     acknowledged.append((clock.monotonic(), count))
 
     def keep_writing() -> None:
+        time.sleep(fault_s)
         under_way = len(acknowledged) + WRITERS
         wait_until(lambda: len(acknowledged) > under_way, "writes go on")
-        time.sleep(fault_s)
 
     with ThreadPoolExecutor(WRITERS) as threads:
         try:
             writers = [threads.submit(write) for _ in range(WRITERS)]
             keep_writing()
             for turn, fault in enumerate(faults):
-                victim = store_faults.choose_victim(cluster, turn + turn // len(FAULTS))
                 start = clock.monotonic()
+                victim = store_faults.choose_victim(cluster, turn + turn // len(FAULTS))
                 with store_faults.failed_voter(cluster, victim, fault):
                     keep_writing()
                 keep_writing()
@@ -92,7 +93,7 @@ def _longest_pauses(
     figures: dict[str, float] = {}
     gaps = list(pairwise(sorted(times)))
     for fault, start, end in windows:
-        longest_ms = 1000 * max(to - since for since, to in gaps if to > start and since < end)
+        longest_ms = 1000 * max(to - since for since, to in gaps if start < to <= end)
         for name in ("longest pause, ms", f"longest pause at a {fault}, ms"):
             figures[name] = max(figures.get(name, 0), longest_ms)
     return figures
@@ -104,15 +105,16 @@ def count_lost(counts: Sequence[int], final: int) -> int:
 
 
 def consensus(
-    *, calls: int = 300, faults: Sequence[str] = FAULTS * 2, fault_s: float = 0.75
+    *, calls: int = 300, faults: Sequence[str] = FAULTS * 2, fault_s: float = 1.0
 ) -> dict[str, float]:
     """Measures one store after the other."""
     print(
         f"consensus: sync client on loopback, values of {len(VALUE)} B, {calls} compare-and-sets "
         f"and {calls} batches of {BATCH} in a row; then {WRITERS} writers on one register through "
-        f"proxies, with {len(faults)} faults of one voter (of etcd: its leader)"
+        f"proxies, with {len(faults)} faults of one voter (of etcd: its leader); a pause "
+        "includes the retries of coordq's client"
     )
-    figures = {}
+    figures: dict[str, float] = {}
     for kind in store_faults.store_kinds():
         with store_faults.start_store(kind) as cluster:
             print(f"consensus, {kind}: {store_faults.describe_store(cluster)}")

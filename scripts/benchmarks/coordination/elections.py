@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from itertools import combinations, cycle, islice, product
@@ -33,6 +33,8 @@ from coordq import clock
 
 LEASE_S: Final = 1.0
 CANDIDATES: Final = 3
+PROBE_EVERY_S: Final = 0.1
+PROBES_MAX: Final = 40
 Round = tuple[str, str | None]
 """The fault of the leader, and that of a voter."""
 ROUNDS: Final[tuple[Round, ...]] = (
@@ -145,18 +147,33 @@ class ElectionRun:
             faults.enter_context(self._candidates[old.candidate].failed(leader_fault))
             if voter_fault:
                 faults.enter_context(store_faults.failed_voter(self._cluster, victim, voter_fault))
-                self._probe.set("probe", 1)
-                pause = clock.monotonic() - failed_at
+                pause = self._first_commit() - failed_at
             new = wait_until(lambda: self._successor(old), "the next leader")
         measured = {"lease end to next epoch": new.start - old.end}
         measured["fault to next epoch"] = new.start - failed_at
         if voter_fault:
+            pause = min(pause, new.start - failed_at)  # the election was a commit too
             measured["pause of the store"] = pause
             measured["fault to next epoch less that pause"] = new.start - failed_at - pause
         for name, seconds in measured.items():
             case = "a voter fails too" if voter_fault else "healthy"
             self._seconds.setdefault(f"{case}: {name}", []).append(seconds)
         self._rounds += 1
+
+    def _first_commit(self) -> float:
+        """Returns when the store commits again. Writes overlap, as one may wait for a timeout."""
+
+        def write(number: int) -> float:
+            self._probe.set(f"probe-{number}", 0)
+            return clock.monotonic()
+
+        with ThreadPoolExecutor(PROBES_MAX) as threads:
+            writes = []
+            for number in range(PROBES_MAX):
+                writes.append(threads.submit(write, number))
+                if wait(writes, PROBE_EVERY_S, FIRST_COMPLETED).done:
+                    break
+        return min(one.result() for one in writes)
 
     def _successor(self, old: ObservedTerm) -> ObservedTerm | None:
         later = (term for term in self.terms() if term.start > old.start)

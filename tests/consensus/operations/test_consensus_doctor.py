@@ -28,7 +28,7 @@ def doctor(shell: Shell, url: str, *words: str) -> dict[str, str]:
 def ask(cluster: VoterCluster, index: int, *words: object) -> Any:
     """Sends a command to a voter."""
     with redis.Redis("127.0.0.1", cluster.voters[index].port) as server:
-        return server.execute_command(*words)  # type: ignore[no-untyped-call]
+        return server.execute_command(*words)
 
 
 @pytest.fixture
