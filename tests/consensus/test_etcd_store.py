@@ -9,7 +9,7 @@ import shutil
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from benchmarks.coordination.etcd_cluster import EtcdCluster, find_etcd
 from benchmarks.coordination.ports import reserve_ports
 from chaos.system import process_tree
 from coordq import errors
+from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.consensus.etcd_endpoints import REQUEST_TIMEOUT_MIN_S
 from coordq.engine.consensus.etcd_store import PAGE_KEYS
 from coordq.engine.consensus.store_url import parse_store_url
@@ -185,8 +186,12 @@ async def test_the_limits_of_etcd_are_explained() -> None:
                 for version in range(10_000):
                     await put(store, "a", b"x" * 100_000, version)
 
+            async def write_too_much() -> None:
+                with suppress(errors.OutcomeUnknown):  # if a request has timed out before
+                    await put(store, "a", b"x" * 250_000)
+
             with pytest.raises(errors.PayloadTooLarge, match="--max-request-bytes"):
-                await put(store, "a", b"x" * 250_000)
+                await wait_until_async(write_too_much)
             with pytest.raises(errors.StoreFull, match="--auto-compaction-retention"):
                 await fill()
 
@@ -290,10 +295,9 @@ async def test_a_bad_replacement_changes_nothing(
     assert len(etcd.call(0, "cluster/member/list", {})["members"]) == 1
 
 
-async def start_command(url: str, new: str) -> Any:
-    async with opened(url) as store:
-        with pytest.raises(errors.CoordqError) as caught:
-            await store.add_voter(new, timeout_s=SHORT_S)
+async def start_command(store: ConsensusStoreProtocol, new: str) -> Any:
+    with pytest.raises(errors.CoordqError) as caught:
+        await store.add_voter(new, timeout_s=SHORT_S)
     return caught.value.facts.get("start_command")
 
 
@@ -303,8 +307,8 @@ async def test_a_new_member_votes_only_after_it_has_caught_up(tmp_path: Path) ->
     with one_member(proxied=True) as etcd, ExitStack() as stack:
         peer, address = (f"127.0.0.1:{port}" for port in reserve_ports(2, stack))
         new = f"{address}=http://{peer}"
-        command = await wait_until_async(lambda: start_command(etcd.url, new))
         async with opened(etcd.url) as store:
+            command = await wait_until_async(lambda: start_command(store, new))
             assert (await put(store, "a", b"a")).written
             status = await wait_for_voters(store, etcd.addresses)
             assert (status.quorum, status.voters[1].state) == (1, "catching-up")
