@@ -133,7 +133,7 @@ def test_a_judge_that_spoils_its_stream_harms_only_itself(
     for kind in ("open", "close", "other"):
         server.ask("XADD", verdict_keys.verdict_requests(group.root, "default"), "*", kind, b"\xff")
     for _ in range(50):
-        server.ask("XADD", group.stream(spoiler), "*", *["m", b"cqv1" + bytes(200)] * 64)
+        server.ask("XADD", group.stream(spoiler), "*", *[b"m", b"cqv1" + bytes(200)] * 64)
     server.ask("XADD", group.stream(spoiler), f"{2**64 - 1}-{2**64 - 1}", "m", bytes(5 * 2**20))
 
     for quorum in (Quorum(view_timeout=0.5), Quorum(agree="judge", view_timeout=0.5)):

@@ -49,14 +49,15 @@ def test_bad_definitions_are_refused() -> None:
     agent.task(grade)
     agent.task(name="judged")(review)
     agent.judge("judged")(grade)
-    for mistake, words in [
+    mistakes: list[tuple[Any, str]] = [
         (lambda: agent.task(quorum=Quorum()), "belongs to a single task"),
         (lambda: agent.judge("other"), "has no task 'other'"),
         (lambda: agent.judge(grade), "name it as in"),
         (lambda: agent.judge("grade"), "rename the parameter"),
         (lambda: agent.judge("review")(review), "needs a parameter `answer`"),
         (lambda: agent.judge("judged")(grade), "already"),
-    ]:
+    ]
+    for mistake, words in mistakes:
         with pytest.raises(CoordqError, match=words) as raised:
             mistake()
         assert raised.value.code == "invalid-agent"
