@@ -155,5 +155,5 @@ def test_a_bad_store_address_starts_nothing(
 
     assert result.exit_code == 2
     assert "invalid-url" in result.output
-    assert "quorum://" in result.output
+    assert "address of the consensus store is invalid" in result.output
     assert "secret" not in result.output

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -9,12 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from coordq import Client, connect
+from coordq import Client, clock, connect
 from coordq.engine import keys
+from coordq.engine.async_engine import open_async_engine
 from coordq.errors import NotReplicated, ReadOnly, Refused, StaleEpoch, WrongConsensusStore
 from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
 from coordq.fleet.store_binding import report_majority
 from coordq.fleet.stored_settings import StoredSettings, copy_overrides, copy_settings
+from coordq.runtime.spawner.leader_fallback import LeaderFallback
+from coordq.runtime.supervisor.term import LeadershipTerm
 from tests import replicas
 from tests.consensus.fleet.binding import URL, confirmation, expire_leader
 from tests.waiting import wait_until
@@ -120,6 +124,25 @@ def test_one_process_with_a_majority_outweighs_those_without(client: Client) -> 
 
     assert client.fleet.status().read_only is None
     assert not client.engine.run(NO_MAJORITY)
+
+
+def test_a_spawner_replaces_no_leader_without_a_majority(client: Client, redis_url: str) -> None:
+    """The other side of a partition may have one, before this side is read-only."""
+
+    async def run_fallback() -> None:
+        async with await open_async_engine(redis_url, namespace=client.namespace) as engine:
+            for shard in (0, 1):
+                await LeaderFallback().run_on_shard(
+                    LeadershipTerm(engine, name="f", epoch=0), shard
+                )
+
+    expire_leader(client)
+    task, due_ms = client.tasks.enqueue("job", delay=0.01), clock.now_ms() + 20
+    wait_until(lambda: clock.now_ms() > due_ms)
+
+    asyncio.run(run_fallback())
+
+    assert client.tasks.get(task.id).state != "ready"
 
 
 def test_the_read_only_mode_expires(client: Client) -> None:

@@ -144,6 +144,21 @@ def test_without_a_majority_the_fleet_is_read_only_until_it_is_back(
         assert client.topology.get().version == 0
 
 
+@on_stores
+def test_the_leader_adapts_a_topology_through_the_store(
+    new_supervisor: NewSupervisor, redis_url: str, namespace: str, store_url: str
+) -> None:
+    """Redis would refuse a direct change, even the leader's."""
+    with connect(redis_url, namespace=namespace) as client:
+        for name in "abc":
+            client.agents.register(name, ttl=600)
+        client.topology.set("auto", ["a", "b"])
+
+        new_supervisor(consensus=store_url)
+
+        wait_until(lambda: client.topology.get().set_by == "supervisor", what="a new member")
+
+
 def test_a_side_without_a_supervisor_is_read_only_too(
     new_worker: NewWorker, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
