@@ -83,7 +83,7 @@ class Proposer:
             result = partial(caspaxos.read_result, configuration, first, replies.results)
             await replies.wait_unless_overdue(deadline, result)
             if register := result():
-                self.announce(name, register, replies.results)
+                self._announce(name, register, replies.results)
                 return register, replies.results
             attempt += 1
             if attempt >= READS_BEFORE_REPAIR and (
@@ -244,7 +244,7 @@ class Proposer:
             _remember(self._promises, name, _Promise(successor, header, is_contended, until))
         return register
 
-    def announce(self, name: bytes, committed: Register, states: AcceptorStates) -> None:
+    def _announce(self, name: bytes, committed: Register, states: AcceptorStates) -> None:
         """Sends a committed state to the voters, if one of these replies lacks it."""
         informed = {
             voter for voter, state in states.items() if state.committed.version >= committed.version

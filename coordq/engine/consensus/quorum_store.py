@@ -115,7 +115,10 @@ class QuorumStore:
 
     async def status(self, *, timeout_s: float) -> ConsensusStatus:
         group, deadline = self._group, monotonic() + timeout_s
-        await group.discover(deadline - timeout_s / 2)
+        if group.configuration is None:
+            await group.discover(deadline - timeout_s / 2)
+        else:
+            group.identify(group.url.addresses)  # its names may lead to other voters by now
         while True:
             configuration = group.configuration
             voters = (

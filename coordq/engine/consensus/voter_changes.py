@@ -58,6 +58,8 @@ class VoterChange:
             if old is None and new not in current.voters:
                 addresses = ", ".join(voter.address for voter in current.voters)
                 raise NotFound(f"{old_address} is not a voter. Name one of {addresses}.")
+            if old not in {None, new} and new in current.voters:
+                raise Refused(f"{new_address} is a voter already. Name an empty server.")
             return [new if voter == old else voter for voter in current.voters]
 
         await self._run(plan)
@@ -101,8 +103,7 @@ class VoterChange:
                 return
             joint = current.begin_change(voters)
             for voter in set(voters) - set(current.voters):
-                await self._send_to_learner(voter, "configure")
-                await self._for_each_register(partial(self._copy_to_learner, voter))
+                await self._catch_up(voter)
             await self._check_next_majority(joint)
             earlier_changes = current.generation // 2
             write = RegisterWrite(
@@ -160,6 +161,16 @@ class VoterChange:
         # removed voters get it too, to redirect clients that know only them
         replies = group.send(final, "configure", read=bool, voters=joint.all_voters)
         await replies.wait(group.round_deadline(deadline))
+
+    async def _catch_up(self, learner: Voter) -> None:
+        try:
+            await self._send_to_learner(learner, "configure")
+            await self._for_each_register(partial(self._copy_to_learner, learner))
+        except NoMajority as error:
+            raise NoMajority(
+                f"{learner.address} did not catch up in time, and the voters are unchanged. "
+                f"Repeat the change, with more time if the store is large. {error}"
+            ) from error
 
     async def _copy_to_learner(self, learner: Voter, name: bytes) -> None:
         register = await self._proposer.read(name, self._deadline)

@@ -23,7 +23,11 @@ from coordq.consensus.voter_configuration import (
 )
 from coordq.engine.call import Argument
 from coordq.engine.consensus.store_url import StoreURL
-from coordq.engine.consensus.voter_connection import RECONNECT_AFTER_S, VoterConnection
+from coordq.engine.consensus.voter_connection import (
+    RECONNECT_AFTER_S,
+    SILENCE_MAX_S,
+    VoterConnection,
+)
 from coordq.engine.consensus.voter_round import RequestRejected, VoterRound, WrongVoterIdentity
 from coordq.errors import CoordqError, InvalidURL, NoMajority, Refused
 
@@ -53,7 +57,8 @@ class VoterGroup:
         self.url = url
         self.configuration: VoterConfiguration | None = None
         self._connections: dict[str, VoterConnection] = {}
-        self._url_addresses: dict[str, str] = {}  # by id; they may differ from the stored ones
+        self._id_at: dict[str, str] = {}  # who answers at each address of the URL
+        self._last_round_s = 0.0
         self._watchers: dict[bytes, set[asyncio.Event]] = {}
 
     def connection(self, address: str) -> VoterConnection:
@@ -62,7 +67,12 @@ class VoterGroup:
         return self._connections[address]
 
     def connection_to(self, voter: Voter) -> VoterConnection:
-        return self.connection(self._url_addresses.get(voter.id, voter.address))
+        """Prefers the URL's address for a voter: behind NAT the stored one may not work."""
+        if self._id_at.get(voter.address) != voter.id:
+            for address, voter_id in self._id_at.items():
+                if voter_id == voter.id:
+                    return self.connection(address)
+        return self.connection(voter.address)
 
     def adopt(self, configuration: VoterConfiguration) -> None:
         """Uses a decided configuration from now on, if it is a newer one of this group."""
@@ -81,7 +91,7 @@ class VoterGroup:
             configuration = VoterConfiguration.decode(reply[1]) if reply[1] else None
             identity = VoterIdentity(reply[0].decode(), configuration)
             if identity.id and address in self.url.addresses:
-                self._url_addresses[identity.id] = address
+                self._id_at[address] = identity.id
             if self.configuration and configuration:
                 self.adopt(configuration)
             return identity
@@ -122,7 +132,8 @@ class VoterGroup:
 
         # the first reply is not enough: an outdated address may belong to another group by now
         await replies.wait(self.round_deadline(deadline), found)
-        await replies.wait(self.round_deadline((monotonic() + deadline) / 2), of_majority)
+        now = monotonic()
+        await replies.wait(min(now + SILENCE_MAX_S, (now + deadline) / 2), of_majority)
         configurations = of_majority() or found()
         if self.configuration is None and len({each.group for each in configurations}) > 1:
             raise InvalidURL(
@@ -156,10 +167,11 @@ class VoterGroup:
     ) -> VoterRound[T]:
         """Sends a script to `voters`, by default to all; the replies are by id."""
 
-        def read_unless_refused(_voter: str, reply: Any) -> T:
+        def read_unless_refused(voter_id: str, reply: Any) -> T:
             if reply[0] == b"ok":
                 return read(reply)
             if reply[0] == b"wrong-identity":
+                self._id_at = {at: each for at, each in self._id_at.items() if each != voter_id}
                 raise WrongVoterIdentity(WRONG_IDENTITY)
             if reply[0] == b"outdated":
                 self.adopt(VoterConfiguration.decode(reply[1]))
@@ -191,9 +203,10 @@ class VoterGroup:
         def agreed() -> bool:
             return configuration.is_quorum(replies.results)
 
-        end = self.round_deadline(deadline)
+        began, end = monotonic(), self.round_deadline(deadline)
         await replies.wait(end, lambda: agreed() or replies.failed_with(RequestRejected))
         await replies.wait_unless_overdue(end, agreed)
+        self._last_round_s = monotonic() - began
         if agreed():
             return True
         if not configuration.has_quorum_without(replies.failed_with(CoordqError)):
@@ -242,7 +255,8 @@ class VoterGroup:
 
     def random_pause_s(self, round_trips: float) -> float:
         """Returns a random time of about so many round trips."""
-        unit_s = max(self.round_trip.mean_s, _PAUSE_UNIT_MIN_S)
+        # one stall raises the mean for long, and a client that pauses measures little
+        unit_s = max(min(self.round_trip.mean_s, self._last_round_s), _PAUSE_UNIT_MIN_S)
         return min(round_trips * unit_s, PAUSE_MAX_S) * random.uniform(0.5, 1.5)
 
     @contextmanager
