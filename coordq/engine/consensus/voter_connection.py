@@ -94,7 +94,7 @@ class VoterConnection:
         self._flush_timer: asyncio.TimerHandle | None = None
         self._channels: set[bytes] = set()
         self._failure: Exception = RequestNotSent()
-        self._silent_since = self._check_at = self._reconnect_at = 0.0
+        self._silent_since = self._measured_at = self._check_at = self._reconnect_at = 0.0
 
     @property
     def pending(self) -> int:
@@ -193,7 +193,8 @@ class VoterConnection:
             self._pending_bytes -= size
             now = monotonic()
             # as in TCP, one measurement for each round trip, however many requests share it
-            if sent_at >= self._silent_since or not self._awaited:
+            if sent_at >= self._measured_at or not self._awaited:
+                self._measured_at = now
                 self.round_trip = self.round_trip.updated(min(now - sent_at, SILENCE_MAX_S))
             self._silent_since = now
             if on_reply:
