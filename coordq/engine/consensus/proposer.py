@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import secrets
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeVar
@@ -24,6 +25,8 @@ from coordq.errors import CoordqError, OutcomeUnknown
 
 T = TypeVar("T")
 PAGE_SIZE: Final = 128
+CALLS_AT_ONCE: Final = 64
+"""More calls wait their turn. Thousands at once would all time out, and all be sent again."""
 REMEMBERED_MAX: Final = 1024
 """A proposer keeps so many promises, and as many ids of unconfirmed writes."""
 READS_BEFORE_REPAIR: Final = 4
@@ -68,11 +71,13 @@ class Proposer:
         self._group = group
         self._promises: dict[bytes, _Promise] = {}
         self._unconfirmed: dict[bytes, None] = {}
+        self._slots = asyncio.Semaphore(CALLS_AT_ONCE)
         self._locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     async def read(self, name: bytes, deadline: float) -> Register:
         """Returns the latest state. It takes a ballot only to finish an abandoned write."""
-        return (await self._read(name, deadline))[0]
+        async with self._holding(self._slots, deadline):
+            return (await self._read(name, deadline))[0]
 
     async def _read(self, name: bytes, deadline: float) -> tuple[Register, AcceptorStates]:
         first: AcceptorStates = {}
@@ -145,12 +150,7 @@ class Proposer:
     ) -> Register:
         """Writes after this client's earlier writes to the register, which it would outbid."""
         lock = self._locks.setdefault(name, asyncio.Lock())
-        try:
-            async with asyncio.timeout(deadline - monotonic()):
-                await lock.acquire()
-        except TimeoutError:
-            raise self._group.no_majority("an earlier write to this key still waits") from None
-        try:
+        async with self._holding(lock, deadline), self._holding(self._slots, deadline):
             register = await self._write_with_promise(name, write, sent, deadline)
             attempt = 0
             while register is None:
@@ -163,6 +163,18 @@ class Proposer:
                 if register is None:
                     await self._back_off(attempt, deadline)
             return register
+
+    @asynccontextmanager
+    async def _holding(
+        self, lock: asyncio.Lock | asyncio.Semaphore, deadline: float
+    ) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(deadline - monotonic()):
+                await lock.acquire()
+        except TimeoutError:
+            raise self._group.no_majority("earlier calls of this client still wait") from None
+        try:
+            yield
         finally:
             lock.release()
 

@@ -148,8 +148,8 @@ class VoterGroup:
         """Returns the newest known configuration; at first it asks for one. Raises NoMajority."""
         while self.configuration is None:
             replies = await self.discover(deadline)
-            if self.configuration:
-                break
+            if any(each.configuration for each in replies.results.values()):
+                continue
             if len(replies.failed_with(CoordqError)) >= majority(len(replies.addresses)):
                 replies.raise_lasting_error()
             if not await _pause_before_retry(deadline):

@@ -10,7 +10,7 @@ import pytest
 from coordq.consensus.caspaxos import Ballot
 from coordq.consensus.register import KEPT_WRITE_IDS, Register, RegisterWrite
 from coordq.engine.consensus import quorum_store, voter_keys
-from coordq.engine.consensus.proposer import PAGE_SIZE
+from coordq.engine.consensus.proposer import CALLS_AT_ONCE, PAGE_SIZE
 from coordq.engine.consensus.quorum_store import QuorumStore
 from coordq.engine.consensus.voter_connection import PENDING_MAX_IF_OVERDUE
 from coordq.engine.consensus.voter_group import ROUND_TIMEOUT_MIN_S
@@ -87,7 +87,7 @@ def test_who_cannot_win_raises_no_ballot(voters: Voters) -> None:
 
 
 def test_requests_are_pipelined_on_one_connection(voters: Voters) -> None:
-    """All of them reach the voter while not one reply has come back."""
+    """They reach the voter while not one reply has come back; a burst waits in the client."""
     store, server = voters.group(proxied=True), voters.servers[0]
     server.ask("CONFIG", "RESETSTAT")
     for proxy in voters.proxies:
@@ -99,12 +99,15 @@ def test_requests_are_pipelined_on_one_connection(voters: Voters) -> None:
         )
 
     async def resume() -> None:
-        await wait_until_async(lambda: scripts_run() >= 50)
+        await wait_until_async(lambda: scripts_run() >= CALLS_AT_ONCE)
+        assert store._proposer._slots.locked()
         assert server.ask("CLIENT", "LIST").count(b"coordq-consensus") == 1
         for proxy in voters.proxies:
             proxy.resume()
 
-    *results, _ = voters.together(*(write(store, f"k{n}") for n in range(50)), resume())
+    *results, _ = voters.together(
+        *(write(store, f"k{n}") for n in range(2 * CALLS_AT_ONCE)), resume()
+    )
 
     assert all(result.written for result in results)
 
