@@ -198,7 +198,7 @@ def test_a_figure_without_conditions_is_found(claim: str) -> None:
 
 def test_every_program_that_is_named_exists() -> None:
     """A figure without the command that prints it is a claim."""
-    named = set(re.findall(r"`(?:\./|\.venv/bin/python )?(scripts/\w+(?:\.\w+)?)\b", ALL_WORDS))
+    named = set(re.findall(r"`(?:\./|\.venv/bin/python )?(scripts/[\w-]+(?:\.\w+)?)\b", ALL_WORDS))
 
     assert named
     assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
