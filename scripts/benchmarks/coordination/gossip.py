@@ -24,9 +24,9 @@ from coordq.fleet.gossip.keyring import new_key
 
 SIZES = (10, 30, 100, 300, 1000)
 PROCESSES = 4
-SETTLE_S = 900
-JOIN_AT_ONCE = 30
-SPARE_PACKETS_PER_S = 4000
+SETTLE_S = 300
+JOIN_AT_ONCE = 50
+SPARE_PACKETS_PER_S = 1500
 QUIET_PACKETS_PER_S = 3 / TIMING["probe_interval"]
 """Without news a member gets two packets in an interval: a probe and an answer."""
 _BUSY = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
@@ -49,22 +49,32 @@ class GossipCluster:
     def grow(self, size: int) -> None:
         """Adds members, and waits until all know each other and the news of that has died down.
 
-        Each member passes on each join about 16 times. One machine cannot do that for 1,000 at
-        once, so they join in batches.
+        Each member passes on each join about 16 times. One machine cannot do that for 1,000 joins
+        in a row. So a batch first forms a group of its own, whose news then shares packets.
         """
-        deadline = clock.monotonic() + SETTLE_S
-        for number in range(self._size, size):
-            address = self.hosts[number % len(self.hosts)].call("add", f"m{number}", self.seed)
-            self.seed = self.seed or address
-            self._size += 1
-            while self._size % JOIN_AT_ONCE == 0 and clock.monotonic() < deadline:
-                if self.usage()[0] < max(QUIET_PACKETS_PER_S, SPARE_PACKETS_PER_S / self._size):
-                    break
-        while clock.monotonic() < deadline:
-            quiet = self.usage()[0] < QUIET_PACKETS_PER_S
-            if quiet and all(self.call_all("complete", size, self.seed)):
+        while self._size < size:
+            numbers = range(self._size, min(size, self._size + JOIN_AT_ONCE))
+            batch = [(self.hosts[number % len(self.hosts)], f"m{number}") for number in numbers]
+            first = batch[0][0].call("add", batch[0][1], "")
+            for host, name in batch[1:]:
+                host.call("add", name, first)
+            self._size = numbers.stop
+            for part in (batch[:1], batch[1:]) if self.seed else ():
+                for host, name in part:
+                    host.call("join", name, self.seed)
+                self._settle(spare_packets_per_s=SPARE_PACKETS_PER_S)
+            self.seed = self.seed or first
+        for _ in range(10):
+            self._settle()
+            if all(self.call_all("complete", size, self.seed)):
                 return
-        raise RuntimeError(f"{size} members did not settle within {SETTLE_S} s.")
+        raise RuntimeError(f"{size} members do not find each other: is the machine busy?")
+
+    def _settle(self, *, spare_packets_per_s: float = 0) -> None:
+        deadline = clock.monotonic() + SETTLE_S
+        while self.usage()[0] > QUIET_PACKETS_PER_S + spare_packets_per_s / self._size:
+            if clock.monotonic() > deadline:
+                raise RuntimeError(f"{self._size} members do not settle: is the machine busy?")
 
     def usage(self) -> tuple[float, float]:
         """The packets that a member gets in the next second, and the share of a core it uses."""

@@ -77,9 +77,15 @@ class MemberHost:
             name, namespace=namespace, keys=keys, bind="127.0.0.1:0", metadata=METADATA
         )
         self._nodes.append(node)
-        if seed and not any(node.join([seed]) for _ in range(10)):
-            raise RuntimeError(f"{name} cannot join {seed}")
+        if seed:
+            self.join(name, seed)
         return node.address
+
+    def join(self, name: str, seed: str) -> None:
+        """Lets a member join another."""
+        (node,) = (one for one in self._nodes if one.name == name)
+        if not any(node.join([seed]) for _ in range(10)):
+            raise RuntimeError(f"{name} cannot join {seed}: is the machine busy?")
 
     def complete(self, size: int, seed: str) -> bool:
         """Whether each member knows `size` members; those that do not ask the seed."""
