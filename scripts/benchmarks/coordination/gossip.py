@@ -2,7 +2,7 @@
 
 The members are the nodes that workers run, with the same timing and with encryption, on loopback.
 They share four processes. The one that is killed has a process of its own, and gets SIGKILL.
-Their only metadata is the load. Starting 1,000 takes minutes: see `GossipCluster.grow`.
+Their only metadata is the load. Starting 1,000 needs an idle machine: see `GossipCluster.grow`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PROCESSES = 4
 SETTLE_S = 300
 JOIN_AT_ONCE = 50
 SPARE_PACKETS_PER_S = 1500
-QUIET_PACKETS_PER_S = 3 / TIMING["probe_interval"]
+IDLE_PACKETS_PER_S = 2 / TIMING["probe_interval"]
 """Without news a member gets two packets in an interval: a probe and an answer."""
 _BUSY = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
 
@@ -72,7 +72,8 @@ class GossipCluster:
 
     def _settle(self, *, spare_packets_per_s: float = 0) -> None:
         deadline = clock.monotonic() + SETTLE_S
-        while self.usage()[0] > QUIET_PACKETS_PER_S + spare_packets_per_s / self._size:
+        most = 1.5 * IDLE_PACKETS_PER_S + spare_packets_per_s / self._size
+        while not 0.9 * IDLE_PACKETS_PER_S <= self.usage()[0] <= most:  # fewer: they lack CPU
             if clock.monotonic() > deadline:
                 raise RuntimeError(f"{self._size} members do not settle: is the machine busy?")
 
