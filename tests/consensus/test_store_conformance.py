@@ -245,6 +245,18 @@ async def test_calls_go_on_without_the_first_voter(voters: Any, namespace: str, 
 
 
 @in_event_loop
+async def test_a_stale_read_does_not_wait_for_silent_voters(voters: Any, namespace: str) -> None:
+    """That holds after a long partition too, when each request may take longer than the call."""
+    async with opened(voters.url) as store:
+        await state(store, namespace)
+        if endpoints := getattr(store, "_endpoints", None):
+            endpoints.current, endpoints.request_timeout_s = voters.addresses[0], 2 * LONG_S
+
+        with broken(voters, "pause", 0, 1):
+            assert await state(store, namespace, stale=True) == (0, None)
+
+
+@in_event_loop
 async def test_a_minority_serves_only_stale_reads(voters: Any, namespace: str) -> None:
     """These never show an unconfirmed write, which is safe to repeat once the majority is back."""
     write, url = new_write(b"b", 1), voters.url

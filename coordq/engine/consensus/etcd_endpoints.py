@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from coordq import clock
+from coordq.background_tasks import BackgroundTasks
 from coordq.consensus.etcd_version import judge_etcd_version
 from coordq.engine.consensus.etcd_http import (
     IDLE_CONNECTIONS_MAX,
@@ -81,6 +82,31 @@ class EtcdEndpoints:
             "See `coordq consensus status`.",
             url=self.url.shown,
         )
+
+    async def run_on_any(self, attempt: Callable[[str], Awaitable[T]], *, timeout_s: float) -> T:
+        """As `run`, for a read that one member can answer: if it is slow, all members are asked.
+
+        On a minority, failing calls keep moving `current` to members that are cut off.
+        """
+
+        async def ask(address: str) -> T:
+            while True:
+                await asyncio.sleep(min(REQUEST_TIMEOUT_MIN_S, timeout_s / 2))
+                if self._url_checked:
+                    with suppress(EtcdRequestFailed):
+                        async with self._attempt_slots:
+                            await self._check_member(address)
+                            return await attempt(address)
+
+        calls = (self.run(attempt, timeout_s=timeout_s), *map(ask, self.addresses))
+        tasks = [BackgroundTasks.start_awaited(call) for call in calls]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     def fail_over(self, failed: str) -> None:
         """Takes the next member, unless a concurrent call has done so."""

@@ -47,7 +47,8 @@ class EtcdStore:
 
     async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
         read = self._read_stale if stale else self._read_fresh
-        reply = await self._endpoints.run(partial(read, key), timeout_s=timeout_s)
+        run = self._endpoints.run_on_any if stale else self._endpoints.run
+        reply = await run(partial(read, key), timeout_s=timeout_s)
         return self._decode(key, reply).register
 
     async def _read_stale(self, key: str, address: str) -> EtcdJSON:
