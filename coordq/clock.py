@@ -7,6 +7,8 @@ from typing import Final
 
 monotonic: Final = time.monotonic
 """Seconds on a clock that never steps, for waiting and measuring."""
+thread_time: Final = time.thread_time
+"""Seconds of CPU time that this thread has used."""
 SKEW_MAX_MS: Final = 250
 """The local clock is used as it is if it differs from Redis's by at most this."""
 _LEASE_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # Linux, macOS

@@ -15,9 +15,10 @@ from coordq.errors import ReadOnly
 from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
 from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
-from coordq.runtime.supervisor.worker_monitor import WorkerMonitor
+from coordq.runtime.supervisor.worker_monitor import CPU_SHARE, WorkerMonitor
 from coordq.work.events import Event, read_entry
 from coordq.work.heartbeat import HeartbeatReply, HeartbeatRequest, heartbeat
+from tests.proxy import LossyProxy
 
 pytestmark = pytest.mark.live
 HEARTBEAT_MS = 60_000
@@ -106,3 +107,17 @@ async def partition_and_heal(real_engine_url: str, namespace: str) -> None:
         kinds = [event.kind for event in await events(engine)]
         assert [kind for kind in kinds if kind in PARTITION_EVENTS] == list(PARTITION_EVENTS)
         assert kinds.count("worker-rejoined") == 2
+
+
+def test_a_slow_reply_does_not_delay_the_next_round(proxy: LossyProxy, namespace: str) -> None:
+    """Waiting for Redis uses no CPU, and after a failover the next round matters most."""
+    delay_s = 0.5
+
+    async def pause_after_slow_round() -> float:
+        async with await coordq.connect_async(proxy.url, namespace=namespace) as client:
+            monitor, term = WorkerMonitor(SupervisorSettings()), await start_term(client.engine)
+            await run_monitor(monitor, term)
+            proxy.delay(delay_s)
+            return await monitor.run_once(term)
+
+    assert asyncio.run(pause_after_slow_round()) < delay_s / CPU_SHARE

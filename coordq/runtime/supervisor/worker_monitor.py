@@ -84,7 +84,7 @@ class WorkerMonitor(LeaderService):
 
     async def run_once(self, term: LeadershipTerm) -> float:
         """Read the heartbeats once, and record what follows."""
-        began = clock.monotonic()
+        began = clock.thread_time()  # not wall time: one slow reply would cause a long pause
         detector = self._detector or await self._restore_detector(term)
         wanted = sorted(self._wanted)[:AT_ONCE]
         seen_ms = 0 if self._detector is None else self._own_ms
@@ -106,7 +106,7 @@ class WorkerMonitor(LeaderService):
         self._detector, self._own_ms = detector, snapshot.now_ms
         self._wanted = (self._wanted - set(wanted)) | found.info_needed
         await self._apply(term, detector, snapshot, found)
-        busy_s = clock.monotonic() - began
+        busy_s = clock.thread_time() - began
         return max(min(PERIOD_S, detector.pace_ms / 1000 / ROUNDS_PER_BEAT), busy_s / CPU_SHARE)
 
     # -- the stored state ----------------------------------------------------------------------
