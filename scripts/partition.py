@@ -17,6 +17,15 @@ durability="replica".
           limit of asynchronous replication. With --min-replicas A's Redis refuses to write alone
           (min-replicas-to-write 1, min-replicas-max-lag 2), which reduces that number
 
+With --consensus A has one of three voters and every leader: that of the supervisors, that of an
+application, and etcd's. A client on each side writes and reads a register and a log, campaigns, and
+changes topology, fleet size and an override. A must refuse all but stale reads, B must go on, and
+after the heal both must have B's state and leaders. The register must be linearizable, the log the
+same for both, and terms must not overlap.
+
+With --gossip each side must come to see only itself, and after the heal all members and the
+metadata that it missed.
+
 Needs Linux, iproute2, and root or unprivileged user namespaces; otherwise the exit code is 77.
 Everything happens in namespaces that disappear with the program. The exit code is 0 when the
 guarantees were kept, otherwise 1.
@@ -27,6 +36,7 @@ from __future__ import annotations
 import argparse
 import random
 import sys
+import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from shutil import copytree
@@ -34,17 +44,23 @@ from typing import TypeVar
 
 import coordq
 from benchmarks import partition_verdict
+from benchmarks.coordination import partition_client, partition_history
+from benchmarks.coordination.etcd_cluster import find_etcd
+from benchmarks.coordination.partition_history import Observation, PartitionHistory
+from benchmarks.coordination.partition_voters import start_voters
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
 from benchmarks.sentinel import BenchmarkSentinelSetup, SentinelNode, ServerPlacement
-from benchmarks.split_network import SplitNetwork, enter
+from benchmarks.split_network import SKIPPED, SplitNetwork, enter
 from coordq import clock
 from coordq.errors import CoordqError
+from coordq.fleet.gossip.keyring import new_key
 from coordq.work.events import Event
 from coordq.work.queue import Queue
 from coordq.work.task import TaskState
 
 T = TypeVar("T")
 WITHIN_S = 60.0
+POLL_S = 0.1
 WORKERS_A, WORKERS_B = 2, 3
 WORKERS = WORKERS_A + WORKERS_B
 IMPORTANT = (
@@ -55,6 +71,7 @@ IMPORTANT = (
         "worker-left",
         "worker-suspect",
         "worker-dead",
+        "worker-cut-off",
         "worker-rejoined",
         "partition-detected",
     ),
@@ -126,13 +143,36 @@ class SplitFleet:
         processes.env["COORDQ_PARTITION_FOLDER"] = str(self.folder)
         self.producers: list[BenchmarkProcess] = []
         self.readers = [EventReader(output, "A", self.redis.master)]
-        for place, zone, supervisors, workers in ((a, "a", 1, WORKERS_A), (b, "b", 2, WORKERS_B)):
-            self._start_fleet(place, zone, supervisors, workers)
+        self.members: dict[str, list[str]] = {}
+        """By side: those that gossip."""
+        if options.gossip:
+            processes.env["COORDQ_GOSSIP_KEY"] = new_key()
+        if options.consensus:
+            url = start_voters(options.consensus, self.network, processes)
+            output.say("A", f"has the first voter of {url}")
+        self._start_fleet(a, "a", 1, WORKERS_A)
+        if options.consensus:
+            self.until(lambda: self.readers[0].first("leader-elected", 0), "A's supervisor leads")
+        self._start_client(a, "a")
+        self._start_fleet(b, "b", 2, WORKERS_B)
+        if options.consensus:
+            self.until(lambda: any(one.call == "lead" for one in self._calls()), "A's client leads")
+        self._start_client(b, "b")
+
+    def _start_client(self, place: ServerPlacement, side: str) -> None:
+        if uses := [name for name in ("consensus", "gossip") if getattr(self.options, name)]:
+            program = [sys.executable, "-m", partition_client.__name__, self.redis.url(place), side]
+            started = self.processes.start(f"c-{side}", [*program, *uses], prefix=place.prefix)
+            self.producers.append(started)
 
     def _start_fleet(
         self, place: ServerPlacement, zone: str, supervisors: int, workers: int
     ) -> None:
-        url, words = self.redis.url(place), ("--zone", zone)
+        url, words = self.redis.url(place), ["--zone", zone]
+        if self.options.gossip:
+            words += ["--gossip", f"{place.host}:0"]
+            amounts = (("s", supervisors), ("w", workers))
+            self.members[zone] = [f"{k}-{zone}{n}" for k, amount in amounts for n in range(amount)]
         for number in range(supervisors):
             self.processes.supervisor(f"s-{zone}{number}", url, *words, prefix=place.prefix)
         arguments = (
@@ -161,7 +201,7 @@ class SplitFleet:
                 self.producers.append(started)
 
     def stop_producing(self) -> None:
-        """Ends the producers."""
+        """Ends the producers and the clients."""
         for producer in self.producers:
             producer.kill()
 
@@ -169,6 +209,7 @@ class SplitFleet:
         """Reads events until the condition is true. Raises TimeoutError."""
 
         def check() -> T | None:
+            time.sleep(POLL_S)
             for reader in self.readers:
                 with suppress(CoordqError):
                     reader.read_new(quiet_before_ms=self.output.zero_ms)
@@ -183,11 +224,23 @@ class SplitFleet:
         over = clock.monotonic() + seconds
         self.until(lambda: clock.monotonic() > over, "time passes")
 
+    def _calls(self) -> list[partition_history.RecordedCall]:
+        return partition_history.read_calls(self.folder)
+
+    def history(self, times: partition_verdict.PartitionTimes) -> PartitionHistory:
+        """Returns what the clients of store and gossip have done so far."""
+        return PartitionHistory(self._calls(), times, bool(self.options.consensus), self.members)
+
+    def wait_for_clients(self, phase: str, times: partition_verdict.PartitionTimes) -> None:
+        """Waits for what the clients must see in a phase; the verdict names what they did not."""
+        with suppress(TimeoutError):
+            self.until(lambda: all(o.ms for o in self.history(times).observations(phase)), phase)
+
 
 # ---------------------------------------------------------------- the phases
 
 
-def run_connected(fleet: SplitFleet) -> None:
+def run_connected(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> None:
     """Waits until the whole fleet runs, and lets it work."""
     fleet.output.title("whole: one fleet, the primary at A, its replicas at B")
     client = fleet.readers[0].client
@@ -197,6 +250,7 @@ def run_connected(fleet: SplitFleet) -> None:
     fleet.until(lambda: client.fleet.status().leader is not None, "a leader")
     fleet.produce()
     fleet.settle(fleet.options.whole)
+    fleet.wait_for_clients("whole", times)
     fleet.output.say("A", f"{_queue(client).succeeded} tasks done, the replicas follow")
 
 
@@ -205,6 +259,8 @@ def split(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> None:
     fleet.output.zero_ms = times.split = clock.now_ms()
     fleet.output.title("split: the link is cut")
     fleet.network.cut()
+    times.cut = clock.now_ms()
+    (fleet.folder / partition_client.CUT_FILE).touch()
     fleet.until(lambda: _promoted(fleet) and _stopped(fleet, times), "B promotes, and A stops")
     fleet.until(lambda: fleet.readers[1].first("leader-elected", times.split), "B has a leader")
 
@@ -244,11 +300,12 @@ def inspect_both_sides(fleet: SplitFleet, times: partition_verdict.PartitionTime
             e.kind == "succeeded" and e.ms > times.read_only for e in fleet.readers[0].events
         )
         fleet.output.say("A", f"{ended} tasks that ran have ended, their results were taken")
-    done = fleet.until(lambda: fleet.readers[1].first("succeeded", times.split), "B works")
+    done = fleet.until(lambda: fleet.readers[1].first("succeeded", times.cut), "B works")
     fleet.output.say("B", "the first task since the split is done", done.ms)
-    acknowledged = fleet.until(lambda: _first_ack(fleet, times.split), "B takes tasks")
+    acknowledged = fleet.until(lambda: _first_ack(fleet, times.cut), "B takes tasks")
     fleet.output.say("B", "the first enqueue since the split is acknowledged", acknowledged)
     fleet.settle(fleet.options.apart)
+    fleet.wait_for_clients("split", times)
     for side, client in (("A", a), ("B", b)):
         fleet.output.say(side, f"{_counts(_queue(client))}; {_leader_and_zones(client)}")
 
@@ -289,9 +346,10 @@ def _returned(client: coordq.Client) -> int:
     )
 
 
-def finish(fleet: SplitFleet) -> list[Event]:
+def finish(fleet: SplitFleet, times: partition_verdict.PartitionTimes) -> list[Event]:
     """Ends the producers, and waits for all tasks; returns the events of the surviving Redis."""
     fleet.settle(fleet.options.after)
+    fleet.wait_for_clients("healed", times)
     fleet.stop_producing()
     client = fleet.readers[0].client
     try:
@@ -313,6 +371,28 @@ def _print_unfinished(fleet: SplitFleet, client: coordq.Client) -> None:
                 if event.subject == task.id:
                     words = f"    {event.kind} fence {event.fence} {event.detail}"
                     fleet.output.say("B", words, event.ms)
+
+
+def print_report(output: Output, history: PartitionHistory, events: dict[str, list[Event]]) -> None:
+    """Prints what each side did, and when. events: of each side's Redis."""
+    times = history.times
+    seen = [*history.observations("split"), *history.observations("healed")]
+    for side, role in (("a", "minority"), ("b", "majority")):
+        output.title(f"report: {side.upper()}, the {role}, in seconds since the cut")
+        seen.append(Observation(side, "-- the link is back --", times.healed))
+        seen += [
+            Observation(side, f"event: {one.kind} {one.subject}", one.ms)
+            for one in events[side]
+            if one.kind.startswith(("leader-", "partition-", "read-only")) and one.ms > times.split
+        ]
+        for ms, text in sorted((one.ms, one.text) for one in seen if one.side == side and one.ms):
+            output.say(side.upper(), text, ms)
+    if history.has_store:
+        output.title("report: calls during the split")
+        for name in (*partition_history.NEED_MAJORITY, "stale get", "read settings"):
+            print(
+                f"{name:>16}  A: {history.outcomes('a', name):40} B: {history.outcomes('b', name)}"
+            )
 
 
 def print_verdict(
@@ -358,12 +438,17 @@ def run(options: argparse.Namespace) -> bool:
         if options.logs:
             at_last.callback(copytree, processes.folder, options.logs, dirs_exist_ok=True)
         fleet = SplitFleet(options, processes, output)
-        run_connected(fleet)
+        run_connected(fleet, times)
         split(fleet, times)
         inspect_both_sides(fleet, times)
         lost_side = heal(fleet, times)
-        survived = finish(fleet)
+        survived = finish(fleet, times)
         verdict = partition_verdict.judge(fleet.folder, times, survived, lost_side)
+        history = fleet.history(times)
+        print_report(output, history, {"a": lost_side, "b": survived})
+        verdict.violations += dict.fromkeys(history.violations())
+        if options.consensus:
+            verdict.violations += partition_history.check_supervisors(times, survived, lost_side)
         healed = sum(event.kind == "partition-healed" for event in survived)
         return print_verdict(verdict, fleet, healed)
 
@@ -379,15 +464,26 @@ def main() -> int:
     parser.add_argument("--apart", type=float, default=8.0, help="seconds more that it is split")
     parser.add_argument("--after", type=float, default=5.0, help="seconds after the heal")
     parser.add_argument("--min-replicas", action="store_true", help="min-replicas-to-write 1")
+    parser.add_argument("--consensus", choices=("quorum", "etcd"), help="with such a store")
+    parser.add_argument("--gossip", action="store_true", help="workers and supervisors gossip")
     parser.add_argument("--seed", type=int, default=1, help="of the producers")
     parser.add_argument("--logs", metavar="FOLDER", help="keep logs and journals there")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.consensus and options.min_replicas:
+        parser.error("with --min-replicas A stops before the voters matter: give one of the two")
+    if options.consensus == "etcd" and find_etcd() is None:
+        print("skipped: there is no etcd on PATH; run scripts/install-etcd", file=sys.stderr)
+        return SKIPPED
     code = enter(sys.argv)
     if code is not None:
         return code
     end_on_signals()
-    return 0 if run(options) else 1
+    try:
+        return 0 if run(options) else 1
+    except TimeoutError as error:
+        print(f"     NOT  {error}; --logs FOLDER keeps the logs")
+        return 1
 
 
 if __name__ == "__main__":

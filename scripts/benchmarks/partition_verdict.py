@@ -108,6 +108,8 @@ class PartitionTimes:
     split: int = 0
     read_only: int = 0
     healed: int = 0
+    cut: int = 0
+    """The link went down between `split` and this time."""
 
 
 @dataclass(slots=True)

@@ -1,0 +1,70 @@
+"""Starts the three voters of the partition drill: one on side A, two on side B."""
+
+from __future__ import annotations
+
+import secrets
+import sys
+from contextlib import suppress
+from typing import Any
+
+from benchmarks.coordination.etcd_cluster import find_etcd
+from benchmarks.processes import ProcessGroup, wait_until
+from benchmarks.sentinel import ServerPlacement
+from benchmarks.split_network import SplitNetwork
+
+Places = dict[int, ServerPlacement]
+"""By port. The network is private, so all ports are free."""
+
+
+def start_voters(kind: str, network: SplitNetwork, processes: ProcessGroup) -> str:
+    """Starts a store that all later processes of the group use; returns its address."""
+    places = {7380: network.a, 7382: network.b, 7384: network.b}
+    url = f"{kind}://" + ",".join(f"{place.host}:{port}" for port, place in places.items())
+    processes.env["COORDQ_CONSENSUS"] = url
+    (_start_etcd if kind == "etcd" else _start_quorum)(places, processes)
+    return url
+
+
+def _start_quorum(places: Places, processes: ProcessGroup) -> None:
+    processes.env["COORDQ_CONSENSUS_PASSWORD"] = secrets.token_hex(16)
+    command = [sys.executable, "-m", "coordq", "consensus"]
+    for port, place in places.items():
+        words = ["up", f"--bind={place.host}:{port}", f"--data-dir={processes.folder}/voter-{port}"]
+        processes.start(f"voter-{port}", [*command, *words], prefix=place.prefix)
+    init = processes.start("init", [*command, "init"], prefix=place.prefix)
+    wait_until(lambda: "is a group" in init.log_tail(), "the voters form a group")
+
+
+def _start_etcd(places: Places, processes: ProcessGroup) -> None:
+    peers = {port: f"http://{place.host}:{port + 1}" for port, place in places.items()}
+    for port, place in places.items():
+        words = [
+            *(f"--name=m{port}", f"--data-dir={processes.folder}/voter-{port}", "--pre-vote=true"),
+            f"--advertise-client-urls=http://{place.host}:{port}",
+            f"--listen-client-urls=http://0.0.0.0:{port}",
+            f"--initial-advertise-peer-urls={peers[port]}",
+            f"--listen-peer-urls={peers[port]}",
+            "--initial-cluster=" + ",".join(f"m{one}={url}" for one, url in peers.items()),
+        ]
+        processes.start(f"voter-{port}", [str(find_etcd()), *words], prefix=place.prefix)
+    _move_raft_leader([f"http://{place.seen_at}:{port}" for port, place in places.items()])
+
+
+def _move_raft_leader(urls: list[str]) -> None:
+    """Makes the first member lead, so that the cut also costs etcd its leader."""
+    import httpx
+
+    def call(url: str, name: str, **body: str) -> Any:
+        return http.post(f"{url}/v3/maintenance/{name}", json=body).json()
+
+    def leads() -> bool:
+        with suppress(httpx.HTTPError, KeyError, ValueError):
+            status = call(urls[0], "status")
+            if status["leader"] == status["header"]["member_id"]:
+                return True
+            for url in urls[1:]:
+                call(url, "transfer-leadership", targetID=status["header"]["member_id"])
+        return False
+
+    with httpx.Client(trust_env=False) as http:
+        wait_until(leads, "the etcd member at A leads")
