@@ -138,7 +138,7 @@ class PartitionClient:
 
 
 def _wait_for_cut() -> None:
-    while not Path(settings.get(partition_verdict.FOLDER, ""), CUT_FILE).exists():
+    while not Path(settings.get(partition_verdict.FOLDER) or "", CUT_FILE).exists():
         time.sleep(PAUSE_S)
 
 

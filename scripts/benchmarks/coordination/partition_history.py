@@ -83,8 +83,6 @@ class PartitionHistory:
         for name in NEED_MAJORITY:
             if any(not one.error for one in self._during("split", "a", name)):
                 yield f"{name} succeeded at A without a majority"
-        if any(one.error for one in self._during("split", "a", "stale get")):
-            yield "a stale read failed at A, although it has a voter"
         yield from self._check_register()
         yield from self._check_log()
         yield from self._check_terms()
@@ -170,6 +168,8 @@ class PartitionHistory:
         history = [TimedCall(one, one.began, math.inf if one.error else one.ms) for one in calls]
         if wrong := find_violation(history, "", step):
             yield f"the register is not linearizable at {wrong.call}"
+        if any(one.error for one in self._during("split", "a", "stale get")):
+            yield "a stale read failed at A, although it has a voter"
         old = {None, *(one.value for one in writes if one.began <= self.times.cut)}
         for value in {one.result for one in self._during("split", "a", "stale get")} - old:
             yield f"a stale read at A returned {value}, which was not committed"
