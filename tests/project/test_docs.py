@@ -20,6 +20,7 @@ import click
 import pytest
 
 import coordq
+from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import errors
 from coordq.engine import agent_keys, bus_keys, keys, verdict_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
@@ -31,8 +32,7 @@ DOCUMENTS = sorted(
     path
     for pattern in (
         "*.md",
-        "coordq/*/README.md",
-        "coordq/*/*/README.md",
+        "coordq/**/*.md",
         "lua/*.md",
         "workers/*.md",
         "scripts/*/*.md",
@@ -111,11 +111,15 @@ def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) 
 
 
 def test_the_other_examples_run(redis_url: str, namespace: str) -> None:
-    """Each Python block runs, with the address of the test server."""
-    for code in blocks("python")[1:]:
-        there = code.replace("connect()", f"connect('{redis_url}?ns={namespace}')")
-        assert there != code
-        exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
+    """Each Python block runs, with the addresses of the test servers."""
+    with VoterCluster() as voters:
+        for code in blocks("python")[1:]:
+            store = voters.url if "COORDQ_CONSENSUS" in code else None
+            there = code.replace(
+                "connect()", f"connect('{redis_url}?ns={namespace}', consensus={store!r})"
+            )
+            assert there != code
+            exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
 
 
 def called(code: str) -> Iterator[tuple[str, str]]:
