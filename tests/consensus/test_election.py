@@ -213,3 +213,20 @@ def test_a_frozen_leader_is_replaced_and_knows_it(
                 assert term.epoch > epoch
         finally:
             old.kill()
+
+
+@pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
+async def test_a_candidate_that_is_always_confirmed_too_late_gives_way(
+    store_url: str, namespace: str
+) -> None:
+    """Its repeated wins would look like renewals to the others, so that nobody ever leads."""
+    async with two_links(store_url, namespace) as (slow, _):
+        slow.reply_delay_s = 0.08
+        election = Election(slow.scope, "e", holder="slow", lease_s=0.1)
+        campaign = asyncio.ensure_future(election.campaign())
+        while len(slow.values) < 3:
+            await slow.scope.wait_for_change("unused", 0, 0.02)
+        campaign.cancel()
+        await asyncio.wait([campaign])
+
+        assert [b"slow" in value for value in slow.values[:3]] == [True, True, False]

@@ -198,3 +198,33 @@ async def test_a_trimmed_log_reuses_its_registers(store_url: str, namespace: str
             coordq.LogEntry(11, 11),
         ]
         assert len(await a._store.list_keys(a.scope.prefix, timeout_s=60)) == 4 + 1
+
+
+@one_store
+async def test_a_trim_that_has_begun_does_not_claim_no_effect(
+    store_url: str, namespace: str
+) -> None:
+    """NoMajority promises that nothing was changed, but the entries are gone for readers."""
+    async with two_links(store_url, namespace) as (link, _):
+        log = LogSlots(link.scope, "l")
+        for index in range(2):
+            await log.append([b"[1]"], 1, index)
+        link.writes_max = link.writes_done + 1
+
+        with pytest.raises(OutcomeUnknown, match=r"was trimmed through 1.*Repeat"):
+            await log.trim(1)
+
+
+@one_store
+async def test_a_reader_ahead_of_the_log_is_not_hit_by_a_trim(
+    store_url: str, namespace: str
+) -> None:
+    """It waits for index 3, and has lost nothing when 1 and 2 are trimmed."""
+    async with two_links(store_url, namespace) as links:
+        log, reader = (LogSlots(link.scope, "l") for link in links)
+        cursor = await LogCursor.open(reader, 2)
+        for index in (1, 2, 3):
+            await log.append([b"[%d]" % index], 1, None)
+        await log.trim(2)
+
+        assert await cursor.follow(reader, math.inf) == [coordq.LogEntry(3, 3)]

@@ -10,7 +10,7 @@ from typing import Any, cast
 from coordq.client.consensus.register_scope import RegisterScope
 from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.consensus.open_store import open_store
-from coordq.errors import OutcomeUnknown
+from coordq.errors import NoMajority, OutcomeUnknown
 
 
 class UnreliableLink:
@@ -22,6 +22,10 @@ class UnreliableLink:
         self.writes_done = 0
         self.unconfirmed_writes = 0
         """So many of the next writes take effect, and raise OutcomeUnknown."""
+        self.writes_max = float("inf")
+        """Later writes raise NoMajority."""
+        self.values: list[bytes] = []
+        self.reply_delay_s = 0.0
         self.sees_changes = True
         self.passes_writes, self.passes_replies = asyncio.Event(), asyncio.Event()
         self.passes_writes.set()
@@ -40,9 +44,13 @@ class UnreliableLink:
 
     async def compare_and_set(self, key: str, write: Any, **_: Any) -> Any:
         self.calls.append("write")
+        if self.writes_done >= self.writes_max:
+            raise NoMajority("The link is cut.")
         await self.passes_writes.wait()
         result = await self._store.compare_and_set(key, write, timeout_s=60)
         self.writes_done += 1
+        self.values.append(write.value or b"")
+        await asyncio.sleep(self.reply_delay_s)
         await self.passes_replies.wait()
         if self.unconfirmed_writes:
             self.unconfirmed_writes -= 1

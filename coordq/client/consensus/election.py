@@ -26,6 +26,7 @@ RETRY_S: Final = 0.02
 REQUEST_MIN_S: Final = 2.0
 """A request of a campaign gets this long, even if the campaign's timeout is shorter."""
 RESIGN_S: Final = 2.0
+LATE_WINS_MAX: Final = 2
 _log = logging.getLogger("coordq.consensus")
 
 
@@ -88,11 +89,6 @@ class LeaderObserver:
         return seen.leader if seen.wait_s(asked_at) > 0 else None
 
 
-async def read_leader(scope: RegisterScope, name: str, *, stale: bool = False) -> LeaderInfo | None:
-    """Returns the last winner of an election, unless it has resigned."""
-    return await LeaderObserver(name).read_leader(scope, stale=stale)
-
-
 class Election:
     """One candidate in one election. It runs one campaign at a time; call `resign` at the end."""
 
@@ -112,6 +108,7 @@ class Election:
         self._renewal = BackgroundTasks()
         self._lease: LeaderLease | None = None
         self._may_hold = False
+        self._late_wins = 0
 
     async def campaign(
         self, *, epoch_floor: int = 0, timeout_s: float | None = None
@@ -150,11 +147,12 @@ class Election:
                 self._may_hold = True
                 won, register = await scope().write(self._key, self._record(epoch), seen.version)
                 lease = LeaderLease(epoch, valid_until(now, self._lease_s))
-                # A win that was confirmed too late to be renewed is repeated.
                 if won and lease.remaining_s > self._lease_s / RENEWALS_PER_LEASE:
-                    self._lease = lease
+                    self._lease, self._late_wins = lease, 0
                     self._renewal.start(self._keep_renewing(lease, seen.version + 1))
                     return lease
+                if won and await self._give_way_if_too_slow(deadline):
+                    register = await scope().read(self._key)
             if register is not None:
                 seen = self._observer.observe(register)
             if clock.lease_time() >= deadline:
@@ -163,6 +161,25 @@ class Election:
                     f"{seen.leader.holder!r}. Try again, or wait longer.",
                     holder=seen.leader.holder,
                 )
+
+    async def _give_way_if_too_slow(self, deadline: float) -> bool:
+        """Counts a win that was confirmed too late to be renewed; the first is simply repeated.
+
+        More of them would look like renewals, and keep out candidates that are fast enough.
+        """
+        self._late_wins += 1
+        if self._late_wins < LATE_WINS_MAX:
+            return False
+        if self._late_wins == LATE_WINS_MAX:
+            _log.warning(
+                "%r cannot lead %r: the store answers too slowly for a lease of %g s",
+                self._holder,
+                self._name,
+                self._lease_s,
+            )
+        await self.resign()
+        await asyncio.sleep(min(self._lease_s, deadline - clock.lease_time()))
+        return True
 
     def _record(self, epoch: int) -> bytes:
         return LeaderInfo(self._holder, epoch, self._lease_s, clock.now_ms(), self._id).encode()

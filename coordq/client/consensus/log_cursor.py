@@ -55,7 +55,10 @@ class LogCursor:
         after = self._after
         for content in page:
             if content.state != "filled" or content.first_index > after + 1:
-                raise _trimmed(slots, after, (await slots.read_bounds()).trimmed_index)
+                trimmed = (await slots.read_bounds()).trimmed_index
+                if content.state == "trimmed" and trimmed <= after:
+                    continue  # the reader began beyond the end of the log
+                raise _trimmed(slots, after, trimmed)
             entries += content.entries(after=after, key=slots.key)
             after = max(after, content.last_index)
         self._after, self._slot = after, self._slot + len(page)

@@ -18,7 +18,7 @@ from coordq.consensus.log import (
     search_slots,
 )
 from coordq.consensus.register import Register
-from coordq.errors import Conflict, InvalidOption, LogFull
+from coordq.errors import Conflict, InvalidOption, LogFull, NoMajority, OutcomeUnknown
 
 SEARCH_AFTER_CONFLICTS: Final = 4
 """A writer that has lost so many slots in a row may be far behind, and searches for the end."""
@@ -135,6 +135,15 @@ class LogSlots:
                 option="through",
             )
         bounds = await self.raise_bounds(LogBounds(trimmed_index=through, filled_slots=end.slot))
+        try:
+            await self._free_slots(bounds, end)
+        except NoMajority as error:
+            raise OutcomeUnknown(
+                f"The log {self.name!r} was trimmed through {through}, but its space may not be "
+                f"free yet. Repeat the trim. {error}"
+            ) from error
+
+    async def _free_slots(self, bounds: LogBounds, end: LogEnd) -> None:
         kept = min(await self.find_slot_after(bounds.trimmed_index, end), end.slot - 1)
         for first in range(bounds.freed_slots, kept, PAGE):
             freed = min(first + PAGE, kept)

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
-from copy import deepcopy
 from typing import Any
 
 from coordq.client.consensus.register_scope import PAGE, ConflictRetries, RegisterScope, gather_all
 from coordq.consensus.json_value import encode_value
 from coordq.consensus.register import Register
 from coordq.consensus.registry import RegistryEntry, check_version
-from coordq.errors import Conflict, UnrecognizedData
+from coordq.errors import UnrecognizedData
 from coordq.stored_data import log_unreadable
 
 
@@ -50,19 +47,6 @@ class Registry:
                 return register.version + 1
             register = result.register
             retries.lost()  # without a pause, in which the version would get old
-
-    async def update(
-        self, key: str, function: Callable[[Any], Any], *, default: Any = None
-    ) -> RegistryEntry:
-        """Writes `function(value)`; starts again if another writer was first."""
-        retries = ConflictRetries(key, self._scope.timeout_s)
-        while True:
-            entry = await self.get(key)
-            value = function(entry.value if entry else deepcopy(default))
-            try:
-                return await self.set(key, value, if_version=entry.version)
-            except Conflict:
-                await asyncio.sleep(retries.lost())
 
     async def wait_for_change(
         self, key: str, version: int, *, timeout_s: float
