@@ -3,6 +3,9 @@
 The minority of a partition has no leader, so every supervisor, worker and spawner with a store
 does this. They ask the voters only when nobody has lately reported a majority, and a leader
 reports one all the time. One process that reaches the voters outweighs all that do not.
+
+They also ask when the leader names other voters, so that they know these before the old ones are
+gone. Addresses come from the voters only: who can write to Redis must not get the store's password.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.consensus.open_store import open_store
+from coordq.engine.consensus.store_url import parse_store_url
 from coordq.errors import CoordqError, NoMajority
 from coordq.fleet.store_binding import GRACE_MS, get_binding, report_majority
 
@@ -33,6 +37,7 @@ class MajorityGuard:
         self._name = name
         self._store = open_store(url)
         self._fleet = FleetStore(engine.namespace, lambda work: work(self._store), GRACE_MS / 1000)
+        self._known_url = parse_store_url(url).shown
         self._problem = ""
         """The last one that was logged."""
 
@@ -53,7 +58,11 @@ class MajorityGuard:
 
     async def _check(self, shard: int) -> None:
         binding = await self._engine.run(get_binding(shard))
-        if not binding.store_id or binding.has_majority:
+        if not binding.store_id:
+            return
+        if binding.has_majority:
+            if shard == 0 and binding.url != self._known_url:
+                await self._learn_voters(binding.url)
             return
         try:
             store_id, reached = await run_operation_async(self._engine, self._fleet.read_id()), True
@@ -67,6 +76,12 @@ class MajorityGuard:
             self._log_once(f"the fleet is read-only: no majority of {binding.url} answers")
         elif reached:
             self._problem = ""
+
+    async def _learn_voters(self, announced_url: str) -> None:
+        status = await self._store.status(timeout_s=GRACE_MS / 1000)
+        if status.has_majority:
+            self._known_url = announced_url
+            _log.info("the consensus store is at %s", status.url)
 
     def _log_once(self, problem: str) -> None:
         if problem != self._problem:

@@ -41,6 +41,7 @@ from coordq.runtime.supervisor.term import LeadershipTerm
 T = TypeVar("T")
 PERIOD_MAX_S: Final = 1.0
 """However long the lease is, an emptied shard is bound again after this time."""
+VOTERS_EVERY_S: Final = 5.0
 
 
 class StoreElection(LeaderElection):
@@ -55,7 +56,7 @@ class StoreElection(LeaderElection):
         callbacks: LeaderCallbacks,
     ) -> None:
         super().__init__(engine, candidate=candidate, callbacks=callbacks)
-        self._shown_url = parse_store_url(url).shown
+        self._url = parse_store_url(url)
         self._store = open_store(url)
         self._store_id = ""
         self._fleet = FleetStore(engine.namespace, lambda work: work(self._store))
@@ -70,6 +71,7 @@ class StoreElection(LeaderElection):
         """Campaigns for ever, and leads while elected."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._guard.run())
+            group.create_task(self._follow_voters())
             while True:
                 try:
                     if (lease := await self._campaign_while_redis_answers()) is not None:
@@ -84,6 +86,16 @@ class StoreElection(LeaderElection):
         await super().resign()
         await self._election.resign()
         await self._store.close()
+
+    async def _follow_voters(self) -> None:
+        """Keeps the address up to date that a leader announces in Redis."""
+        while True:
+            with suppress(CoordqError):  # the campaign reports it
+                status = await self._store.status(timeout_s=TIMEOUT_S)
+                voters = {one.address for one in status.voters if one.state != "catching-up"}
+                if status.has_majority and voters != set(self._url.addresses):
+                    self._url = self._url.with_addresses(sorted(voters))
+            await asyncio.sleep(VOTERS_EVERY_S)
 
     async def _ask(self, call: Call[T]) -> T | None:
         """Returns the reply, or None without one. Raises StaleEpoch, WrongConsensusStore."""
@@ -206,6 +218,6 @@ class StoreElection(LeaderElection):
             epoch=lease.epoch,
             server=found.server,
             store_id=self._store_id,
-            url=self._shown_url,
+            url=self._url.shown,
         )
         return bool(await self._ask(call))

@@ -13,11 +13,13 @@ import pytest
 from coordq import Client, connect
 from coordq.engine import keys
 from coordq.errors import NoMajority, ReadOnly, StaleEpoch
+from coordq.fleet.election import publish_epoch
 from coordq.fleet.leader_events import add_leader_events
 from coordq.fleet.store_binding import get_binding
 from coordq.interfaces.doctor.fleet_checks import check_supervisors
 from coordq.interfaces.fleet_commands import send_fleet_command
 from tests import replicas
+from tests.clusters import Cluster
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
 from tests.proxy import LossyProxy
 from tests.runtime.conftest import NewSpawner, NewSupervisor, NewWorker
@@ -28,6 +30,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.live, pytest.mark.chaos]
 STORES = ["quorum", "etcd"] if os.environ.get("FULL_SUITES") else ["quorum"]
 on_stores = pytest.mark.parametrize("store_kind", STORES, indirect=True)
+long_form = pytest.mark.skipif(not os.environ.get("FULL_SUITES"), reason="runs with FULL_SUITES=1")
 LEASE_S = 2.0
 
 
@@ -190,3 +193,57 @@ def test_the_fleet_file_names_the_store(
 
         wait_until(lambda: client.tasks.get(task.id).state == "ready", what="the fallback")
         assert client.fleet.status().read_only is None
+
+
+@on_stores
+@long_form
+@pytest.mark.timeout(600)
+def test_the_fleet_follows_when_all_voters_are_replaced(
+    new_supervisor: NewSupervisor,
+    new_worker: NewWorker,
+    new_cluster: Callable[..., Any],
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A worker that knows only the first voters would stop the queue when the leader ends."""
+    voters = new_cluster()
+    url, namespace = map(request.getfixturevalue, ("redis_url", "namespace"))
+    monkeypatch.setenv("COORDQ_CONSENSUS", voters.url)
+    with connect(url, namespace=namespace) as client:
+        supervisor = new_supervisor(consensus=voters.url, lease_s=30)
+        wait_for_leader(client, supervisor)
+        worker = new_worker()
+        for number, old in enumerate(list(voters.addresses)):
+            new = voters.start_spare()
+            client.consensus.replace_voter(old, new)
+            worker.wait_for(new)
+            voters.kill(number)
+        assert new in str(client.fleet.status().consensus)
+
+        supervisor.stop()
+        expire_leader(client)
+
+        wait_until(lambda: client.engine.run(get_binding()).has_majority, what="the worker")
+
+
+@on_stores
+@long_form
+def test_a_leader_binds_all_shards_of_a_cluster(
+    new_supervisor: NewSupervisor, cluster: Cluster, namespace: str, store_url: str
+) -> None:
+    """Each has its own server, and a failover of one of them makes a new term for all."""
+    url = f"{cluster.url}?shards=4"
+    with connect(url, namespace=namespace, consensus=store_url) as client:
+        supervisor = new_supervisor(url, consensus=store_url, lease_s=30)
+        first = wait_for_leader(client, supervisor)
+        client.topology.set("ring", ["a", "b", "c"])
+        client.engine.execute(3, "SET", keys.epoch_server(keys.root(namespace, 3)), "another")
+        second = wait_for_leader(client, supervisor, above=first)
+
+        for shard in range(4):
+            client.engine.run(publish_epoch(shard, second))
+            with pytest.raises(StaleEpoch):
+                client.engine.run(publish_epoch(shard, first))
+        supervisor.stop()
+        assert client.fleet.use_lease_mode()
+        assert client.topology.clear().version == 2
