@@ -102,14 +102,19 @@ def unbind(shard: int) -> Call[bool]:
     def read(reply: Any) -> bool:
         changed, leader = reply
         if leader:
-            raise Refused(
-                f"Supervisor {_text(leader)} leads through the consensus store, and would bind the "
-                "fleet to it again. Stop all supervisors that use the store first.",
-                leader=_text(leader),
-            )
+            raise still_leads(_text(leader))
         return bool(changed)
 
     return Call("consensus/unbind", shard, (), read)
+
+
+def still_leads(leader: str) -> Refused:
+    """Returns the error for a return to lease mode while a leader of the store runs."""
+    return Refused(
+        f"Supervisor {leader} leads through the consensus store, and would bind the "
+        "fleet to it again. Stop all supervisors that use the store first.",
+        leader=leader,
+    )
 
 
 def _text(stored: bytes) -> str:

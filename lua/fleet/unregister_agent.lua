@@ -20,7 +20,10 @@ Returns  {verdict, number}
 local name = ARGV[1]
 -- first, as Redis allows it at maxmemory: who is gone must be known when Redis is full
 redis.call('PERSIST', KEYS[1] .. 'lease')
-if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then return { 'unknown', 0 } end
+if redis.call('HEXISTS', KEYS[1] .. 'agents', name) == 0 then
+  local is_in_store = ARGV[2] == '1' and redis.call('HEXISTS', KEYS[1] .. 'agent-overrides', name) == 1
+  return is_in_store and wrong_store_error('') or { 'unknown', 0 }
+end
 local hosts = count_hosts(name)
 if hosts > 0 then return { 'hosted', hosts } end
 local agent = ARGV[2] == '1' and load_agent(name)

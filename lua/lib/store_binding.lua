@@ -18,6 +18,8 @@ local function wrong_store_error(id)
   return redis.error_reply('WRONGSTORE ' .. (bound[2] or '?'))
 end
 
+-- Returns 0 for a field that is missing or damaged.
 local function binding_number(field)
-  return tonumber(redis.call('HGET', BINDING_KEY, field) or '0') or 0
+  local number = tonumber(string.match(redis.call('HGET', BINDING_KEY, field) or '', '^%d+$') or '0')
+  return number < 2 ^ 53 and number or 0
 end

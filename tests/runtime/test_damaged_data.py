@@ -12,6 +12,7 @@ import os
 import re
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Any
@@ -23,9 +24,11 @@ from redis import Redis
 
 from coordq import Client, Flow, connect
 from coordq.engine.async_engine import open_async_engine
-from coordq.errors import CoordqError, ScriptError, UnrecognizedData
+from coordq.errors import AgentNotFound, CoordqError, ScriptError, UnrecognizedData
 from coordq.fleet.leader_reports import get_leader_reports
 from coordq.fleet.spawner_registry import register_spawner
+from coordq.fleet.store_binding import report_majority
+from coordq.fleet.stored_settings import StoredSettings, copy_overrides, copy_settings
 from coordq.interfaces.cli.errors import PartialFailure
 from coordq.interfaces.cli.root import cli
 from coordq.runtime.supervisor.service_list import services
@@ -34,6 +37,7 @@ from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.claim import ClaimRequest, claim
 from coordq.work.finish import TaskOutcome, finish
 from tests import linked_data
+from tests.consensus.fleet.binding import confirmation, expire_leader
 from tests.damage import StoredValue, damaged, stored_members, stored_values
 from tests.waiting import wait_until
 from tests.work.shards.sharded_namespace import SHARDS, ShardedNamespace
@@ -132,6 +136,12 @@ def work(client: Client) -> None:
         client.engine.run(
             finish(0, [TaskOutcome("succeeded", c.id, c.fence, b"1") for c in claims])
         )
+
+
+def register_and_list(client: Client) -> None:
+    with suppress(AgentNotFound):  # a damaged override hides its own agent
+        client.agents.register("ann")
+    client.agents.list()
 
 
 def receive(client: Client) -> None:
@@ -239,6 +249,34 @@ def test_every_reader_survives_every_damaged_value(
         faults = find_faults(redis, readers, damages(redis, keys))
 
     assert len(keys) > 50
+    assert not faults, faults
+
+
+@pytest.mark.timeout(600 * ROUNDS)
+def test_every_reader_survives_a_damaged_store_binding(new_server: Any, namespace: str) -> None:
+    """What Redis keeps for a consensus store; above all, the way back to lease mode stays open."""
+    url = new_server().url
+    redis: Any = Redis.from_url(url, protocol=2)
+    with redis, connect(url, namespace=namespace) as client:
+        stored = StoredSettings(overrides={"ann": '{"weight":2}'})
+        no_majority = partial(client.engine.run, report_majority(0, "s", reached=False, by="w"))
+        client.engine.run(confirmation(client, 1))
+        client.engine.run(copy_settings("s", 1, stored))
+        client.engine.run(copy_overrides(1, stored, ["ann"], last=True))
+        expire_leader(client)
+        no_majority()
+        redis.eval(COPY_DATABASE, 0, 0, 1)
+        readers: dict[str, Callable[[], object]] = {
+            "no majority": no_majority,
+            "status": partial(run_command, url, namespace, "fleet status", may_refuse=False),
+            "majority": partial(client.engine.run, report_majority(0, "s", reached=True, by="w")),
+            "agents": partial(register_and_list, client),
+            "lease mode": client.fleet.use_lease_mode,
+        }
+        kinds = ("store-binding", "agent-overrides", "read-only", "epoch", "epoch-server")
+        keys = [redis.keys(f"*}}:{kind}")[0] for kind in kinds]
+        faults = find_faults(redis, readers, damages(redis, keys))
+
     assert not faults, faults
 
 

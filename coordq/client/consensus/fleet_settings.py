@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeVar
 
@@ -21,23 +22,26 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def write_in_lease_mode(call: Call[T]) -> Operation[T]:
+def write_in_lease_mode(
+    call: Call[T], is_done: Callable[[T], bool] = lambda _: True
+) -> Operation[T]:
     """Runs a call; where Redis has a replica, with durability="replica".
 
+    is_done: false for a result that is a refusal.
     Raises NotReplicated, and WrongConsensusStore if the fleet is not in lease mode.
     """
-    binding: StoreBinding = yield get_binding()
-    result: T = yield replicated(call, _check_confirmed) if binding.has_replicas else call
-    return result
 
+    def check(result: T, is_confirmed: bool) -> T:  # noqa: FBT001 - called by position
+        if is_done(result) and not is_confirmed:
+            raise NotReplicated(
+                "The change is on the primary, but no replica has confirmed it, so a failover may "
+                "lose it. Check the replicas, and repeat it.",
+                ids=[],
+            )
+        return result
 
-def _check_confirmed(result: T, is_confirmed: bool) -> T:  # noqa: FBT001 - called by position
-    if not is_confirmed:
-        raise NotReplicated(
-            "The change is on the primary, but no replica has confirmed it, so a failover may "
-            "lose it. Check the replicas, and repeat it.",
-            ids=[],
-        )
+    binding: StoreBinding = yield get_binding(call.shard)
+    result: T = yield replicated(call, check) if binding.has_replicas else call
     return result
 
 

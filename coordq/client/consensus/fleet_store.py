@@ -19,7 +19,7 @@ from coordq.consensus.register import WRITE_ID_BYTES, Register, RegisterWrite
 from coordq.consensus.store import VALUE_BYTES_MAX, ConsensusStoreProtocol, WriteResult
 from coordq.engine import keys
 from coordq.engine.redis_errors import wrong_store
-from coordq.errors import Conflict, NoMajority, Refused, StaleEpoch
+from coordq.errors import Conflict, CoordqError, NoMajority, OutcomeUnknown, Refused, StaleEpoch
 from coordq.fleet.agents.registry import RegistryDelta, get_agents
 from coordq.fleet.store_binding import StoreBinding, get_binding
 from coordq.fleet.stored_settings import (
@@ -85,11 +85,21 @@ class FleetStore:
                 return True
             if (yield from self._commit(settings, current.version)):
                 committed = CommittedSettings(current.store_id, current.version + 1, settings)
-                if not (yield from self._copy(committed)):
-                    with suppress(NoMajority):  # it is committed, and part of the newer copy
-                        return (yield from self.refresh()) is not None
-                return True
+                return (yield from self._copy_change(committed))
         raise _too_many_changes()
+
+    def _copy_change(self, committed: CommittedSettings) -> Operation[bool]:
+        """Copies our own commit; False if an operator has chosen lease mode meanwhile."""
+        try:
+            if not (yield from self._copy(committed)):
+                with suppress(NoMajority, Conflict):  # it is part of the newer copy
+                    return (yield from self.refresh()) is not None
+        except CoordqError as error:
+            raise OutcomeUnknown(
+                "The change is committed in the consensus store, and takes effect when the leader "
+                f"has copied it to Redis. This client could not: {error}"
+            ) from error
+        return True
 
     def refresh(self, *, epoch: int | None = None) -> Operation[CommittedSettings | None]:
         """Brings the copy up to date, and returns the settings; None in lease mode.

@@ -189,7 +189,7 @@ def update(
         expected = record.version if expected_version is None else expected_version
         with own_changes.AGENTS.changing():
             call = registry.override_agent(name, text, version=expected, by=by)
-            done = yield from write_in_lease_mode(call)
+            done = yield from write_in_lease_mode(call, lambda one: one.status == "ok")
         if done.status == "ok":
             return (yield from get(directory, name))
         if done.status == "unknown" or expected_version is not None:
@@ -200,7 +200,7 @@ def update(
 def unregister(store: FleetStore | None, name: str, *, forget: bool) -> Operation[bool]:
     """Marks an agent as offline. Returns whether that changed anything.
 
-    Raises AgentNotFound, Refused.
+    Raises AgentNotFound, Refused, NotReplicated.
     """
     check_agent_name(name)
 
@@ -211,12 +211,17 @@ def unregister(store: FleetStore | None, name: str, *, forget: bool) -> Operatio
     call = registry.unregister_agent(name, delete=forget)
     with own_changes.AGENTS.changing():
         try:
-            done: UpdateResult = yield call
+            if forget:
+                done = yield from write_in_lease_mode(call, lambda one: one.status == "gone")
+            else:
+                done = yield call
         except WrongConsensusStore:
             if store is None:
                 raise
             yield from store.change(remove_overrides)
             done = yield call
+            if done.status == "unknown":  # only the store knew it
+                return True
     if done.status != "gone":
         raise _refusal(name, done, None)
     return done.number == 1

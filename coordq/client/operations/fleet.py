@@ -19,7 +19,7 @@ from coordq.fleet.leader_reports import get_leader_reports
 from coordq.fleet.membership import member_list
 from coordq.fleet.membership import status as membership_status
 from coordq.fleet.membership.status import FleetData, FleetStatus
-from coordq.fleet.store_binding import StoreBinding, get_binding, unbind
+from coordq.fleet.store_binding import StoreBinding, get_binding, still_leads, unbind
 from coordq.names import check_name
 from coordq.number_validation import is_whole
 from coordq.phi_accrual import SUSPECT_BEATS
@@ -104,9 +104,13 @@ def set_expected_size(store: FleetStore | None, amount: int | None) -> Operation
 
 def use_lease_mode(shards: int) -> Operation[bool]:
     """Ends the binding to a consensus store. Returns whether there was one. Raises Refused."""
+    leadership: LeadershipStatus = yield get_leader()
+    if leadership.leader and (yield get_binding()).store_id:
+        raise still_leads(leadership.leader.name)
     changed = False
-    for shard in range(shards):
-        changed |= yield unbind(shard)
+    # Shard 0 comes last: it would elect leaders that a shard which is still bound deposes.
+    for shard in reversed(range(shards)):
+        changed |= yield from fleet_settings.write_in_lease_mode(unbind(shard))
     return changed
 
 

@@ -64,7 +64,7 @@ class AgentsAPI(APIBase):
     def heartbeat(self, name: str, *, load: float | None = None) -> float:
         """Keeps an agent outside of workers online. Returns for how many seconds.
 
-        Raises AgentNotFound, and Refused for an agent that workers host.
+        Raises AgentNotFound, Refused for an agent that workers host; with `forget` NotReplicated.
         """
         return self._run(agents.heartbeat(name, load))
 

@@ -54,7 +54,8 @@ class FleetAPI(APIBase):
         """Lets Redis elect the leaders again, in place of a consensus store.
 
         It needs no store. Topology, fleet size and overrides stay as Redis has them. Returns
-        whether the fleet used a store. Raises Refused while a supervisor leads through it.
+        whether the fleet used a store. Raises Refused while a supervisor leads through it, and
+        NotReplicated. Safe to repeat.
         """
         return self._run(fleet.use_lease_mode(self._shards))
 

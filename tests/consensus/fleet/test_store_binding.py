@@ -13,7 +13,15 @@ import pytest
 from coordq import Client, clock, connect
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
-from coordq.errors import NotReplicated, ReadOnly, Refused, StaleEpoch, WrongConsensusStore
+from coordq.errors import (
+    Conflict,
+    NotReplicated,
+    ReadOnly,
+    Refused,
+    StaleEpoch,
+    UnrecognizedData,
+    WrongConsensusStore,
+)
 from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
 from coordq.fleet.store_binding import report_majority
 from coordq.fleet.stored_settings import StoredSettings, copy_overrides, copy_settings
@@ -204,3 +212,27 @@ def test_in_lease_mode_a_change_waits_for_a_replica(server_binary: Path, change:
         pair.replica.resume()
 
         wait_until(lambda: is_confirmed(client))
+
+
+def test_only_a_change_that_was_made_is_reported_as_not_replicated(server_binary: Path) -> None:
+    """Forgetting an agent deletes its overrides. A refused change is not "on the primary"."""
+    with replicas.Pair(server_binary) as pair, connect(pair.master.url) as client:
+        client.agents.register("ann")
+        pair.replica.pause()
+
+        with pytest.raises(Conflict):
+            client.agents.update("ann", weight=3, expected_version=99)
+        with pytest.raises(NotReplicated):
+            client.agents.unregister("ann", forget=True)
+        pair.replica.resume()
+
+
+def test_an_interrupted_return_to_lease_mode_elects_nobody(client: Client) -> None:
+    """The shard that is still bound would depose each leader at once, again and again."""
+    expire_leader(client)
+    client.engine.execute(1, "SET", keys.store_binding(keys.root(client.namespace, 1)), "no hash")
+    with pytest.raises(UnrecognizedData):
+        client.fleet.use_lease_mode()
+
+    with pytest.raises(WrongConsensusStore, match="coordq fleet lease-mode"):
+        client.engine.run(BY_LEASE)

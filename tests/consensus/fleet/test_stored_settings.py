@@ -14,7 +14,7 @@ from coordq.client.consensus.fleet_settings import set_topology
 from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.run_operation import run_operation
 from coordq.engine import keys
-from coordq.errors import Conflict, Refused, StaleEpoch, WrongConsensusStore
+from coordq.errors import Conflict, OutcomeUnknown, Refused, StaleEpoch, WrongConsensusStore
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
 
 pytestmark = pytest.mark.live
@@ -150,3 +150,48 @@ def test_another_or_an_older_store_is_refused(
 
     with pytest.raises(error, match=message):
         client.fleet.set_expected_size(9)
+
+
+def test_an_agent_that_redis_has_lost_can_be_forgotten(client: Client) -> None:
+    """If it never comes back, nothing else removes its overrides from the store."""
+    empty_redis(client)
+    elect(client, 2)
+
+    assert client.agents.unregister("ann", forget=True)
+    assert settings(client)[-1] == 1
+
+
+def test_lease_mode_can_be_chosen_in_an_emptied_redis(client: Client, redis_url: str) -> None:
+    """Else a client that still has the store would put the store's old settings back."""
+    empty_redis(client)
+    with connect(redis_url, namespace=client.namespace) as without:
+        without.fleet.use_lease_mode()
+        without.topology.set("star", NAMES, hub="a")
+
+    client.fleet.set_expected_size(7)
+
+    assert settings(client) == ("star", 1, 7, 1)
+
+
+def test_a_committed_change_is_not_reported_as_refused(client: Client) -> None:
+    """Redis fails between the commit and the copy, and the next leader completes the change."""
+    policy = keys.policy(keys.root(client.namespace, 0))
+    client.engine.execute(0, "SET", policy, "no hash")
+
+    with pytest.raises(OutcomeUnknown, match="is committed in the consensus store"):
+        client.fleet.set_expected_size(7)
+
+    client.engine.execute(0, "DEL", policy)
+    elect(client, 2)
+    assert settings(client) == ("ring", 1, 7, 2)
+
+
+@pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
+def test_a_damaged_number_of_the_binding_blocks_no_change(client: Client) -> None:
+    """Lua compared what it could not return, so each copy was refused."""
+    binding = keys.store_binding(keys.root(client.namespace, 0))
+    for size, text in enumerate(("1.5", "1e999", "9" * 400), 1):
+        client.engine.execute(0, "HSET", binding, "unbound", text, "copying", text)
+        client.fleet.set_expected_size(size)
+
+        assert settings(client) == ("ring", 1, size, 2)
