@@ -249,6 +249,7 @@ def run_connected(fleet: SplitFleet, times: partition_verdict.PartitionTimes) ->
     )
     fleet.until(lambda: client.fleet.status().leader is not None, "a leader")
     fleet.produce()
+    fleet.until(lambda: len(list(fleet.folder.glob("producer-*"))) == 4, "all producers enqueue")
     fleet.settle(fleet.options.whole)
     fleet.wait_for_clients("whole", times)
     fleet.output.say("A", f"{_queue(client).succeeded} tasks done, the replicas follow")
@@ -435,6 +436,7 @@ def run(options: argparse.Namespace) -> bool:
     """Runs everything; returns whether all guarantees were kept."""
     output, times = Output(), partition_verdict.PartitionTimes()
     with ProcessGroup() as processes, ExitStack() as at_last:
+        at_last.callback(processes.kill_all)  # a graceful end waits for servers that are gone
         if options.logs:
             at_last.callback(copytree, processes.folder, options.logs, dirs_exist_ok=True)
         fleet = SplitFleet(options, processes, output)

@@ -127,6 +127,12 @@ class ProcessGroup:
         path.write_text(text)
         return path
 
+    def kill_all(self) -> None:
+        """Kills all processes that still run."""
+        for process in self._processes:
+            if process.alive:
+                process.kill()
+
     def close(self) -> None:
         """Ends all processes, the newest first, and removes the folder."""
         for process in reversed(self._processes):
