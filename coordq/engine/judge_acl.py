@@ -10,11 +10,11 @@ from coordq.errors import ServerTooOld
 from coordq.names import check_name
 
 _FIRST_MAJOR_VERSION: Final = 7
-_COMMANDS: Final = ("xadd", "xread", "xrange", "time", "select", "client|setname", "cluster|slots")
+_COMMANDS: Final = ("xadd", "xread", "xrange", "time", "client|setname", "cluster|slots")
 
 
 def judge_acl(
-    name: str, *, namespace: str, group: str, password: str, server_version: str
+    name: str, *, namespace: str, group: str, password: str, server_version: str, database: int = 0
 ) -> list[str]:
     """Returns the words of the ACL SETUSER command; it has only a hash of the password.
 
@@ -36,4 +36,5 @@ def judge_acl(
         f"%R~{verdict_keys.judge_stream(root, group, '*')}",
         f"~{verdict_keys.judge_stream(root, group, name)}",
         *(f"+{command}" for command in _COMMANDS),
+        *([f"+select|{database}"] if database else []),
     ]

@@ -165,7 +165,13 @@ class JudgeStreams:
                 _pause(position, PAUSE_MAX_S, "it wrote an entry that is too large")
                 return
             elif position.allowance < 0:
-                _pause(position, 2.0, "it writes more than its decisions need")
+                # Entries with ids in the future are read again after each pause: a second a MiB.
+                mebibytes = sum(len(field) for _, one in entries for field in one) >> 20
+                _pause(
+                    position,
+                    min(max(2, mebibytes), PAUSE_MAX_S),
+                    "it writes more than its decisions need",
+                )
                 return
             else:
                 position.allowance -= count + size / BYTES_PER_MESSAGE
@@ -173,7 +179,7 @@ class JudgeStreams:
                 yield position.sender, kind, message
 
     async def trim(self) -> None:
-        """Bounds the streams of judges that do not trim their own, and lets idle ones expire."""
+        """Bounds the streams, lets idle ones expire, and deletes keys of another type."""
         streams = list(self._positions)
         connection = await self._engine.dedicated(0)
         try:
@@ -184,8 +190,9 @@ class JudgeStreams:
             sizes = await connection.attempt(
                 *(("MEMORY", "USAGE", key, "SAMPLES", STREAM_ENTRIES_MAX) for key in streams)
             )
-            for key, size in zip(streams, sizes or (), strict=False):
-                if size and size > STREAM_BYTES_MAX:
+            kinds = await connection.attempt(*(("TYPE", key) for key in streams))
+            for key, size, kind in zip(streams, sizes or (), kinds or (), strict=False):
+                if (size or 0) > STREAM_BYTES_MAX or kind not in (b"stream", b"none"):
                     await connection.execute("UNLINK", key)
         finally:
             await connection.close()

@@ -15,6 +15,9 @@ if not redis.call('SET', KEYS[1] .. 'verdict-dissent:' .. ARGV[2], ARGV[3], 'NX'
   return 0
 end
 local records = KEYS[1] .. 'judge-records:' .. ARGV[1]
+if redis.call('TYPE', records).ok ~= 'hash' then
+  redis.call('UNLINK', records) -- damaged records begin again
+end
 for field, amount in string.gmatch(ARGV[4], '(%S+ %S+) (%d+)') do
   -- a damaged counter begins again
   if type(redis.pcall('HINCRBY', records, field, amount)) == 'table' then

@@ -7,9 +7,9 @@ import secrets
 from benchmarks.coordination.judge_group import AGENTS, JudgeGroup
 
 MORE_AGENTS = """
-import asyncio, secrets, time
+import asyncio, json, secrets, time
 from pathlib import Path
-from coordq import Context
+from coordq import Context, Quorum
 
 @agent.task
 def draw() -> str:
@@ -18,6 +18,36 @@ def draw() -> str:
 @agent.judge("draw")
 def is_hex(answer: str) -> bool:
     return len(answer) == 64
+
+@agent.task
+async def is_safe() -> bool | str:
+    return "false" if ME == "j0" else False
+
+@agent.judge("is_safe")
+async def says_no(answer: bool) -> bool:
+    return not answer
+
+@agent.task
+async def plead() -> str:
+    return "please"
+
+PLEAS = set()
+
+@agent.judge("plead")
+async def gives_in(ctx: Context, answer: str) -> bool:
+    return ctx.task_id in PLEAS or bool(PLEAS.add(ctx.task_id))
+
+@agent.task
+async def nested(depth: int) -> list:
+    return json.loads("[" * depth + "]" * depth) if ME == "j0" else []
+
+@agent.task(isolation="process")
+def isolated() -> str:
+    return "apart"
+
+@agent.task
+async def delegate(ctx: Context) -> dict:
+    return await ctx.wait_for(await ctx.spawn(shout, {"text": "hi"}, quorum=Quorum()))
 
 @agent.task
 async def unjudged() -> str:

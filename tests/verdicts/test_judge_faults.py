@@ -12,12 +12,13 @@ from click.testing import CliRunner
 
 from benchmarks.coordination import verdicts as benchmark
 from benchmarks.coordination.judge_group import JudgeGroup
-from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import Quorum, connect
 from coordq.consensus.byzantine.decision import Decision
 from coordq.consensus.byzantine.messages import Phase, SignedVote, VoteMessage, digest_of
 from coordq.engine import verdict_keys
 from coordq.interfaces.cli.root import cli
+from tests.clusters import Cluster
+from tests.consensus.stores import start_cluster
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.verdicts.running_judges import new_group
@@ -164,12 +165,14 @@ def test_judges_follow_a_failover(server_binary: Path, tmp_path: Path) -> None:
 
 
 @long_form
-def test_the_list_may_be_in_the_consensus_store(redis_url: str) -> None:
+@pytest.mark.parametrize("kind", ["quorum", "etcd"])
+def test_the_list_may_be_in_the_consensus_store(redis_url: str, kind: str) -> None:
     """Then neither caller, worker nor judge has a file."""
-    with VoterCluster() as voters, new_group(redis_url) as four:
+    with start_cluster(kind) as voters, new_group(redis_url) as four:
         listed = four.client.judges.list()
         del os.environ["COORDQ_JUDGES_FILE"]  # the group restores the environment
         os.environ["COORDQ_CONSENSUS"] = voters.url
+        os.environ["COORDQ_OPERATOR_PUBLIC_KEY"] = listed.operator_key
         with connect(four.url) as client:
             client.consensus.internal.set("judges/default", listed.to_json())
             for process in (four.worker, *four.judges.values()):
@@ -180,3 +183,38 @@ def test_the_list_may_be_in_the_consensus_store(redis_url: str) -> None:
             verdict = client.tasks.run("shout", {"text": "hi"}, quorum=Quorum(), wait_timeout=90)
 
     assert verdict.value == "HI"
+
+
+@long_form
+def test_verdicts_on_a_cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tasks are on all shards, and streams on one. A judge may isolate its handler."""
+
+    def create_users(four: JudgeGroup) -> None:
+        for node in cluster.primaries:
+            for name in four.names:
+                node.ask(*four.acl(name))
+
+    monkeypatch.setattr(JudgeGroup, "create_users", create_users)
+    with new_group(cluster.url) as four:
+        tasks = four.client.tasks
+        handles = tasks.enqueue_many([("shout", {"text": "hi"})] * 8, quorum=Quorum(agree="judge"))
+
+        assert {one.result(60).value for one in handles} == {"HI"}
+        assert tasks.run("isolated", quorum=Quorum(), wait_timeout=60).value == "apart"
+        wait_until(lambda: four.client.verdicts.records()["j0"].agreed)
+
+
+@long_form
+def test_a_worker_cannot_fill_the_memory_of_a_judge(redis_server: Server) -> None:
+    """Large requests wait long before there are 10,000 of them."""
+    with new_group(redis_server.url) as four:
+        for name in four.names[1:]:
+            four.judges[name].kill()
+        requests = verdict_keys.verdict_requests(four.root, "default")
+        for _ in range(280):
+            decision = four.decision("nobodys", "x" * 10**6, Quorum())
+            redis_server.ask("XADD", requests, "MAXLEN", 8, "*", "open", decision.encode())
+            log = four.judges["j0"].log
+            wait_until(lambda log=log, one=decision: one.request_id in log.read_text())
+
+        assert "waits: 269 are open" in log.read_text()

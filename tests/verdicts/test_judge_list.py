@@ -177,7 +177,9 @@ def test_changes_are_committed_by_the_store(
         with coordq.connect(redis_url, namespace=namespace, consensus=cluster.url) as client:
             admit_five_at_once_and_exclude_one(client.judges)
             assert client.judges.list(stale=True).version == 7
-        shown = judges(f"list --consensus {cluster.url} --namespace {namespace}").output
+        read = f"list --consensus {cluster.url} --namespace {namespace}"
+        assert "Set COORDQ_OPERATOR_PUBLIC_KEY" in judges(read).output  # any worker writes there
+        shown = judges(f"{read} --operator-key {OPERATOR.public_key}").output
 
     assert "Version 7 of the group default: 4 admitted" in shown
 
@@ -206,6 +208,7 @@ def test_changes_are_committed_by_the_store(
         ("list --file op", "invalid-judge-list", "cannot be read"),
         ("list --group other", "invalid-judge-list", "is for the group 'default'"),
         (f"list --operator-key {NEW}", "invalid-judge-list", "another operator"),
+        ("readmit j0 --key other", "invalid-key", "Only the operator"),
         ("readmit eve --key op", "judge-not-found", "has no judge 'eve'"),
         ("remove j0 --key op", "too-few-judges", "would have 3 judges"),
         ("exclude evidence --key op", "too-few-judges", "Admit another judge first"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 from contextlib import closing
 from pathlib import Path
 
@@ -48,11 +49,27 @@ def test_the_user_of_a_judge_can_do_nothing_else(each_binary: Path) -> None:
                 *(f"XREAD STREAMS {key} 0" for key in foreign),
                 *(f"DEL {other}", f"XTRIM {other} MAXLEN 0", f"SET {own} x", f"GET {root}t:1"),
                 *("EVAL return 0", f"EVALSHA {'0' * 40} 0", "FCALL f 0", "SCRIPT FLUSH", "SCAN 0"),
+                "SELECT 1",
                 *("PUBLISH a b", "FLUSHALL", "CONFIG GET *", "CLIENT KILL ID 1", "ACL SETUSER x"),
             ]:
                 with pytest.raises(redis.exceptions.NoPermissionError):
                     ann.execute_command(*words.split())
     assert user["password"] not in " ".join(user["command"])
+
+
+def test_the_user_is_for_one_database_and_an_open_server_is_reported(each_binary: Path) -> None:
+    """In other databases nobody would trim its stream; without a login it could do anything."""
+    with Server(each_binary) as server:
+        url = f"redis://127.0.0.1:{server.port}/3"
+        printed = CliRunner().invoke(cli, ["acl", "judge", "ann", "--url", url])
+        server.ask(*shlex.split(printed.stdout))
+        login = printed.stderr.split("COORDQ_URL='")[1].partition("?")[0]
+        with redis.Redis.from_url(login.replace("HOST:PORT", f"127.0.0.1:{server.port}")) as ann:
+            ann.xadd(stream("main", "ann"), {"m": "1"})
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                ann.select(4)
+    assert login.endswith("/3")
+    assert "has no password" in printed.stderr
 
 
 def test_redis_6_gets_no_user() -> None:
@@ -104,11 +121,12 @@ def test_a_reader_stops_reading_who_misbehaves(
     redis_server.ask("EVAL", fill, 1, flood, soon, *["m", "x"] * 64)
     redis_server.ask("XADD", huge, soon, "m", bytes(judge_streams.ENTRY_BYTES_MAX + 1))
     redis_server.ask("SET", stream(namespace, "text"), "x")
+    redis_server.ask("XADD", stream(namespace, "last"), f"{2**64 - 1}-{2**64 - 1}", "m", "x")
 
     async def talk() -> list[str]:
         async with await open_async_engine(redis_server.url, namespace=namespace) as engine:
             streams = JudgeStreams(engine, "default")
-            streams.follow(["flood", "huge", "text", "bob"])
+            streams.follow(["flood", "huge", "text", "last", "bob"])
             senders = [one for _ in range(30) for one in await read_until_bob_is_heard(streams)]
             await engine.execute(0, "XADD", huge, "*", "m", bytes(judge_streams.STREAM_BYTES_MAX))
             await streams.trim()
@@ -118,7 +136,28 @@ def test_a_reader_stops_reading_who_misbehaves(
     assert all(f"judge {name} is not read" in caplog.text for name in ("flood", "huge", "text"))
     assert redis_server.ask("XLEN", flood) <= judge_streams.STREAM_ENTRIES_MAX + 100
     assert redis_server.ask("TTL", flood) > 0
-    assert not redis_server.ask("EXISTS", huge)
+    assert not redis_server.ask("EXISTS", huge, stream(namespace, "text"))
+
+
+def test_a_large_flood_is_not_downloaded_again_every_two_seconds(
+    redis_server: Server, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With ids in the future it is there after each pause, at no cost to its writer."""
+    key, soon = stream(namespace, "flood"), clock.now_ms() + 10**6
+    for number in range(48):
+        redis_server.ask("XADD", key, soon + number, *["m", bytes(4096)] * 64)
+
+    async def talk() -> None:
+        async with await open_async_engine(redis_server.url, namespace=namespace) as engine:
+            streams = JudgeStreams(engine, "default")
+            streams.follow(["flood"])
+            for _ in range(3):
+                await streams.read()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(judge_streams, "ALLOWANCE_PER_S", 0)
+        asyncio.run(talk())
+    assert "judge flood is not read for 4 s" in caplog.text
 
 
 def test_a_reader_goes_back_when_ids_do(redis_server: Server, namespace: str) -> None:
@@ -151,6 +190,22 @@ def test_the_journal_remembers_how_far_it_has_forgotten(tmp_path: Path) -> None:
             return journal.deleted_until_ms, await journal.read("old"), await journal.read("new")
 
     assert asyncio.run(restart()) == (100, [], [b"c", b"b"])
+
+
+def test_the_journal_keeps_first_results_until_they_expire(tmp_path: Path) -> None:
+    """They are written with the vote, so a restart gives a worker no second chance."""
+
+    async def restart() -> list[bytes]:
+        with closing(JudgeJournal(tmp_path / "journal")) as journal:
+            await journal.first_result("old", b"1", 50)
+            await journal.first_result("new", b"1", 900)
+            journal.add("decision", 100, b"vote")
+            await journal.commit()
+        with closing(JudgeJournal(tmp_path / "journal")) as journal:
+            await journal.delete_expired(500)
+            return [await journal.first_result(one, b"2", 900) for one in ("old", "new")]
+
+    assert asyncio.run(restart()) == [b"2", b"1"]
 
 
 def test_a_damaged_journal_is_not_replaced(tmp_path: Path) -> None:

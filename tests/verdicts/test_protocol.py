@@ -77,11 +77,11 @@ def test_quorums_share_an_honest_judge_and_need_no_liar() -> None:
 
 
 @pytest.mark.parametrize("size", [4, 7])
-def test_a_verdict_costs_three_messages_for_each_judge(size: int) -> None:
-    """Prepare, commit and certificate, and one proposal."""
+def test_a_verdict_costs_two_messages_for_each_judge(size: int) -> None:
+    """Prepare and commit, and one proposal."""
     tally, sent = decide_without_time([b"1"] * size)
 
-    assert (tally.outcome, sent) == ("decided", 3 * size + 1)
+    assert (tally.outcome, sent) == ("decided", 2 * size + 1)
 
 
 def test_a_rejected_or_failed_primary_costs_no_time_out() -> None:

@@ -14,12 +14,14 @@ from click.testing import CliRunner
 
 from benchmarks.coordination import verdicts as benchmark
 from benchmarks.coordination.judge_group import JudgeGroup
-from coordq import Agent, Flow, Quorum, errors
+from coordq import Agent, Flow, Quorum, errors, new_id
 from coordq.client.judge_files import create_key
 from coordq.consensus.byzantine.vote_tally import VoteTally
 from coordq.engine import keys, scripts, verdict_keys
 from coordq.interfaces.cli.root import cli
+from coordq.work.payload import dump_args
 from coordq.work.verdicts.records import record_decision
+from coordq.work.verdicts.verdict import is_answer
 from tests.lost_reply import ENGINES
 from tests.proxy import LossyProxy
 from tests.verdicts.running_judges import new_group
@@ -76,6 +78,64 @@ def test_a_lying_primary_is_replaced_without_a_time_out(group: JudgeGroup) -> No
 
     assert certificate is not None
     assert (certificate.value, certificate.view) == (b'"HI"', 1)
+
+
+def test_judges_sign_only_the_value_that_they_have_seen(group: JudgeGroup) -> None:
+    """Their type hint would show them the text "false" as False; to the caller it is true."""
+    certificate = group.ask(group.decision("is_safe", {}, Quorum(agree="judge"))).certificate
+
+    assert certificate is not None
+    assert certificate.value == b"false"
+
+
+def test_asking_again_changes_no_answer_and_no_judgement(group: JudgeGroup) -> None:
+    """Else a worker could open decisions on one task until chance gives it what it wants."""
+    draw = group.decision("draw", {}, Quorum())
+    plead = group.decision("plead", {}, Quorum(agree="judge"))
+    first, second = (
+        {one.judge: one.value for one in group.ask(decision, until_all_voted=True).dissent()}
+        for decision in (draw, replace(draw, judges=draw.judges[::-1]))
+    )
+
+    assert first == second
+    for decision in (plead, replace(plead, expires_at_ms=plead.expires_at_ms + 1)):
+        assert group.ask(decision).outcome == "no-agreement"
+
+
+def test_no_dissent_is_too_deep_for_the_result(group: JudgeGroup) -> None:
+    """One liar could fail every verdict, or the next step of a flow, with a nested list."""
+    deepest = max(depth for depth in range(1, 200) if is_answer(b"[" * depth + b"]" * depth))
+
+    verdict = run(group, "nested", {"depth": deepest})
+
+    assert verdict.value == []
+    assert dump_args("next", {"all": [{"step": verdict.to_json()}]})
+
+
+def test_damaged_keys_stop_no_verdict(group: JudgeGroup) -> None:
+    """Keys of another type are replaced or ignored, and records are kept again."""
+    client, task_id = group.client, new_id()
+
+    def damage(*damaged: str) -> None:
+        for key in damaged:
+            script = "redis.call('DEL', KEYS[1]) redis.call('SADD', KEYS[1], 'junk')"
+            client.engine.execute(0, "EVAL", script, 1, key)
+
+    records = verdict_keys.judge_records(group.root, "default")
+    damage(records, verdict_keys.verdict_decision(group.root, task_id, 1))
+    verdict = client.tasks.run("shout", HI, quorum=ALL, id=task_id, wait_timeout=90)
+    wait_until(lambda: client.engine.execute(0, "TYPE", records) == b"hash")
+    damage(verdict_keys.verdict_dissent(group.root, verdict.certificate.decision.id))
+
+    assert client.verdicts.get(task_id).value == "HI"
+
+
+def test_a_spawned_task_may_have_a_quorum(group: JudgeGroup) -> None:
+    """Its parent gets the verdict as JSON."""
+    result = group.client.tasks.run("delegate", wait_timeout=90)
+
+    assert group.client.verdicts.verify(result, "shout", HI).value == "HI"
+    assert '"hi"' in command(group, "verdicts", "show", result["id"])
 
 
 def test_answers_that_are_never_equal_can_be_judged(group: JudgeGroup) -> None:

@@ -48,7 +48,8 @@ class Certificate:
         """
         decision = self.decision
         try:
-            decision.judge_list.check_signature(judge_list.operator_key)
+            if decision.judge_list is not judge_list:
+                decision.judge_list.check_signature(judge_list.operator_key)
             judge_list.check_follows(decision.judge_list)
         except InvalidJudgeList as error:
             raise InvalidCertificate(f"The certificate is for another list. {error}") from error
@@ -85,11 +86,15 @@ class Certificate:
         return canonical_json(self.to_json())
 
     @classmethod
-    def decode(cls, data: bytes) -> Certificate:
-        """Reads what `encode` wrote, without verifying it. Raises InvalidCertificate."""
+    def decode(cls, data: bytes, known: JudgeList | None = None) -> Certificate:
+        """Reads what `encode` wrote, without verifying it. Raises InvalidCertificate.
+
+        known: a list that is not decoded and checked again if it is that of the certificate.
+        """
         try:
             fields = exact_fields(read_document(data), judge_list=dict, decision=dict, message=str)
-            judge_list = JudgeList.decode(canonical_json(fields["judge_list"]))
+            listed = canonical_json(fields["judge_list"])
+            judge_list = known if known and known.encode() == listed else JudgeList.decode(listed)
             decision = Decision.decode(canonical_json(fields["decision"]), judge_list)
             message = VoteMessage.decode(from_base64(fields["message"]))
         except InvalidSetting:

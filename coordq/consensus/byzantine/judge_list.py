@@ -273,12 +273,16 @@ class JudgeList(JSONFields):
         judges = [judge if other.name == judge.name else other for other in self.judges]
         return self._next(judges, operator)
 
-    def _next(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:
+    def check_operator(self, operator: SigningKey) -> None:
+        """Raises InvalidKey unless this key may change the list."""
         if operator.public_key != self.operator_key:
             raise InvalidKey(
                 f"Only the operator {self.operator_key} changes this list. Give the key that "
                 "created it."
             )
+
+    def _next(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:
+        self.check_operator(operator)
         changed = replace(self, version=self.version + 1, judges=tuple(judges))
         return replace(changed, signature=operator.sign(changed.statement).hex())
 

@@ -172,7 +172,9 @@ class JudgeMachine:
             if not (gives_up or now_ms >= self._view_ends_ms or self._view_has_failed()):
                 return
             self._enter_view(self.view + 1)
-        self._actions.send.append(tally.certificate.to_message())
+        if Phase.COMMIT not in self._signed or self.view != tally.certificate.view:
+            # in place of its vote; the judges that voted send it only to those who lag
+            self._actions.send.append(tally.certificate.to_message())
 
     def _view_has_failed(self) -> bool:
         """Whether it is of no use to wait for the time-out."""

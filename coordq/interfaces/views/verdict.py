@@ -16,6 +16,7 @@ def verdict_fields(verdict: Verdict) -> Fields:
     fields: Fields = [
         ("value", json_text(verdict.value)),
         ("task", f"{verdict.task} {verdict.id}"),
+        ("arguments", f"{verdict.certificate.decision.arguments.decode(errors='replace'):.200}"),
         ("signed by", f"{', '.join(verdict.signers)} in view {verdict.view} (verified)"),
     ]
     for judge in verdict.judges:

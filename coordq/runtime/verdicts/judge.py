@@ -13,7 +13,7 @@ from coordq.background_tasks import BackgroundTasks
 from coordq.consensus.byzantine.decision import Decision
 from coordq.consensus.byzantine.judge_list import JudgeList
 from coordq.consensus.byzantine.judge_machine import Actions, JudgeMachine
-from coordq.consensus.byzantine.messages import decision_id_of
+from coordq.consensus.byzantine.messages import decision_id_of, digest_of
 from coordq.consensus.byzantine.signing_key import SigningKey
 from coordq.engine.judge_streams import CLOSE, OPEN, SIGNED, WORKERS, JudgeStreams
 from coordq.errors import CoordqError, InvalidDecision, JudgeNotFound
@@ -23,6 +23,9 @@ from coordq.runtime.verdicts.stream_loops import BatchSender, read_or_pause
 from coordq.work.verdicts.quorum import TIMEOUT_MAX_S
 
 OPEN_MAX: Final = 10_000
+OPEN_BYTES_MAX: Final = 256 * 1024 * 1024
+"""The limit of the arguments of all open decisions together."""
+RESULT_KEPT_MS: Final = TIMEOUT_MAX_S * 1000
 LIST_EVERY_S: Final = 5.0
 EXPIRY_MAX_MS: Final = (TIMEOUT_MAX_S + 3600) * 1000
 UNWANTED_AFTER_S: Final = 120.0
@@ -68,6 +71,7 @@ class Judge:
         self._handlers = handlers
         self._sender = BatchSender(streams, self.name)
         self._open: dict[str, _OpenDecision] = {}
+        self._open_bytes = 0
 
     async def run(self) -> None:
         """Runs until it is cancelled. An error of the journal ends it."""
@@ -142,6 +146,7 @@ class Judge:
             records = await self._journal.read(decision.id)
             self._check_request(decision)  # after the read: records may be deleted during it
             self._open[decision.id] = _OpenDecision(JudgeMachine(decision, self._key, records))
+            self._open_bytes += len(decision.arguments)
         one = self._open[decision.id]
         one.asked_at = clock.monotonic()
         self._act(one, one.machine.tick(clock.now_ms()))
@@ -153,8 +158,8 @@ class Judge:
                 f"Task {decision.request_id} has expired, or does in more than a day. "
                 "If that happens often, check the clock of this machine."
             )
-        if len(self._open) >= OPEN_MAX:
-            raise InvalidDecision(f"Task {decision.request_id} waits for {OPEN_MAX} open ones.")
+        if len(self._open) >= OPEN_MAX or self._open_bytes >= OPEN_BYTES_MAX:
+            raise InvalidDecision(f"Task {decision.request_id} waits: {len(self._open)} are open.")
 
     def _act(self, one: _OpenDecision, actions: Actions) -> None:
         decision = one.machine.decision
@@ -186,14 +191,29 @@ class Judge:
 
     async def _answer(self, one: _OpenDecision) -> None:
         value = await self._handlers.answer(one.machine.decision)
+        if value is not None:
+            value = await self._first_result(one.machine.decision, None, value)
         self._act(one, one.machine.answered(value, clock.now_ms()))
 
     async def _judge(self, one: _OpenDecision, value: bytes) -> None:
         accepted = await self._handlers.accepts(one.machine.decision, value)
-        self._act(one, one.machine.judged(value, accepted, clock.now_ms()))
+        if accepted is not None:
+            result = b"true" if accepted else b"false"
+            accepted = await self._first_result(one.machine.decision, value, result) == b"true"
+        self._act(one, one.machine.judged(value, bool(accepted), clock.now_ms()))
+
+    async def _first_result(self, decision: Decision, judged: bytes | None, result: bytes) -> bytes:
+        """Returns what the handler first said in any decision on this task.
+
+        A worker can open many decisions on one task; it must not get a new chance with each.
+        """
+        inputs = digest_of(digest_of(judged) + decision.arguments).hex()
+        question = f"{decision.request_id} {decision.task} {inputs}"
+        return await self._journal.first_result(question, result, clock.now_ms() + RESULT_KEPT_MS)
 
     def _close(self, decision_id: str) -> None:
         if one := self._open.pop(decision_id, None):
+            self._open_bytes -= len(one.machine.decision.arguments)
             self._set_timer(one, None)
             one.handlers.cancel()
             for name, evidence in one.machine.tally.evidence.items():

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NoReturn
 
 from coordq.background_tasks import BackgroundTasks
@@ -18,6 +19,7 @@ from coordq.work import ambiguous_values
 from coordq.work.claim import Claim
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.handler import Handler
+from coordq.work.handlers.type_codec import compile_arguments, compile_result
 from coordq.work.spec import TaskSpec
 from coordq.work.verdicts.verdict import JSON_BYTES_MAX, is_answer
 
@@ -44,10 +46,12 @@ class JudgeHandlers:
         self._judge_slots = asyncio.Semaphore(concurrency)
         self._numbers = itertools.count(1)
         self._runs = BackgroundTasks()
+        self._fits_hint: dict[str, Callable[[bytes], bool]] = {}
 
     async def boot(self) -> None:
         """Checks the handlers and calls their boot hooks. Raises InvalidAgent."""
         await self._executor.boot()
+        self._fits_hint = {task: _exact_fit_check(one) for task, one in self._judges.items()}
 
     async def answer(self, decision: Decision) -> bytes | None:
         """Runs the task; returns its result as canonical JSON, or None after a failure."""
@@ -65,14 +69,22 @@ class JudgeHandlers:
         )
         return None
 
-    async def accepts(self, decision: Decision, value: bytes) -> bool:
-        """Judges the answer of another judge."""
+    async def accepts(self, decision: Decision, value: bytes) -> bool | None:
+        """Judges the answer of another judge. None: the handler gave no judgement."""
         if (handler := self._judges.get(decision.task)) is None:
             _log.warning("task %s: @agent.judge(%r) is missing", decision.request_id, decision.task)
         if handler is None or not is_answer(value):
-            return False
+            return None
+        if not self._fits_hint[decision.task](value):
+            _log.warning(
+                "task %s: the hint of `answer` would refuse or change the proposal %.80s",
+                decision.request_id,
+                value.decode(),
+            )
+            return None
         async with self._judge_slots:
-            return await self._run(handler, decision, {"answer": read_json(value)}) == b"true"
+            result = await self._run(handler, decision, {"answer": read_json(value)})
+        return None if result is None else result == b"true"
 
     async def _run(
         self, handler: Handler, decision: Decision, more: dict[str, Any]
@@ -109,6 +121,34 @@ class JudgeHandlers:
         """Waits briefly for cancelled runs, and closes the dependencies."""
         await self._runs.wait(self._executor.grace_s)
         await self._executor.close()
+
+
+def _exact_fit_check(handler: Handler) -> Callable[[bytes], bool]:
+    """Returns a check that a judge handler would see the very value that its judge then signs.
+
+    Validation turns the text "false" into False, drops unknown fields and fills in defaults.
+    """
+    hint = handler.signature.parameters.get("answer", Any)
+    reader = compile_arguments(handler.name, {"answer": hint}, frozenset(), inspect.Parameter.empty)
+    writer = compile_result(handler.name, hint)
+
+    def fits(value: bytes) -> bool:
+        try:
+            seen = writer.dump(reader.from_json(b'{"answer":%b}' % value)["answer"])
+            return seen == value or _comparable(read_json(seen)) == _comparable(read_json(value))
+        except Exception:  # noqa: BLE001 - validators are the user's code
+            return False
+
+    return fits
+
+
+def _comparable(value: Any) -> str:
+    """Spells JSON so that 1.0 equals 1, and lists have no order: sets are written in any."""
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{key!r}:{_comparable(value[key])}" for key in sorted(value)) + "}"
+    if isinstance(value, list):
+        return "[" + ",".join(sorted(map(_comparable, value))) + "]"
+    return repr(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 
 def _refuse_client(_asynchronous: bool, /) -> NoReturn:  # noqa: FBT001 - as ClientProvider

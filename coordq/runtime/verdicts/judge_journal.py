@@ -21,6 +21,8 @@ PRAGMA fullfsync = ON;
 BEGIN EXCLUSIVE;
 CREATE TABLE IF NOT EXISTS records (decision TEXT, expires_ms INTEGER, record BLOB);
 CREATE INDEX IF NOT EXISTS by_expiry ON records (expires_ms);
+CREATE TABLE IF NOT EXISTS results (question TEXT PRIMARY KEY, expires_ms INTEGER, result BLOB);
+CREATE INDEX IF NOT EXISTS results_by_expiry ON results (expires_ms);
 CREATE TABLE IF NOT EXISTS state (name TEXT PRIMARY KEY, value);
 COMMIT;
 """
@@ -85,13 +87,27 @@ class JudgeJournal:
         async with self._lock:
             return [record for (record,) in self._file.execute(query, (expires_ms, decision_id))]
 
+    async def first_result(self, question: str, result: bytes, expires_ms: int) -> bytes:
+        """Returns the first result that was given to a question, which may be this one.
+
+        It becomes durable with the next record, so before any vote that is based on it is sent.
+        """
+        query = "SELECT result FROM results WHERE question = ?"
+        async with self._lock:
+            if earlier := self._file.execute(query, (question,)).fetchall():
+                return bytes(earlier[0][0])
+            self._file.execute(
+                "INSERT INTO results VALUES (?, ?, ?)", (question, expires_ms, result)
+            )
+            return result
+
     async def save_judge_list(self, encoded: bytes) -> None:
         """Keeps a list of judges, so that no older one is accepted after a restart."""
         async with self._lock:
             await asyncio.to_thread(self._write, _SET_STATE, ("judge_list", encoded))
 
     async def delete_expired(self, now_ms: int) -> None:
-        """Deletes the records of decisions that have expired."""
+        """Deletes the records of decisions that have expired, and with them expired results."""
         expired = [
             self._expiries.pop(one) for one, ms in list(self._expiries.items()) if ms < now_ms
         ]
@@ -100,8 +116,11 @@ class JudgeJournal:
         until_ms = self.deleted_until_ms = max(self.deleted_until_ms, *expired)
         async with self._lock:
             await asyncio.to_thread(self._write, _SET_STATE, ("deleted_until_ms", until_ms))
-            delete = "DELETE FROM records WHERE expires_ms <= ?"
-            await asyncio.to_thread(self._write, delete, (until_ms,))
+            for delete in (
+                "DELETE FROM records WHERE expires_ms <= ?",
+                "DELETE FROM results WHERE expires_ms <= ?",
+            ):
+                await asyncio.to_thread(self._write, delete, (until_ms,))
 
     def _write(self, statement: str, *rows: tuple[object, ...]) -> None:
         with self._in_use, self._file:

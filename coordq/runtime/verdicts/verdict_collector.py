@@ -105,7 +105,7 @@ class VerdictCollector:
                 self._close(collected)
         if tally.certificate and tally.outcome == "decided":
             return Verdict.of(tally.certificate, to_dissent_views(tally.dissent()))
-        await self._engine.execute(0, "DEL", key)  # a retry by hand asks anew
+        await self._engine.execute(0, "DEL", key)  # a retry by hand is a new decision
         what = (
             "cannot agree" if tally.outcome else f"did not decide in {request.quorum.timeout:g} s"
         )
@@ -126,7 +126,7 @@ class VerdictCollector:
         expires_ms = clock.redis_now_ms() + timeout_ms
         choice = " ".join([str(expires_ms), *judges])
         if not await self._engine.execute(0, "SET", key, choice, "NX", "PX", timeout_ms):
-            with suppress(ValueError):
+            with suppress(ValueError, UnrecognizedData):
                 stored = await self._engine.execute(0, "GET", key) or b""
                 expiry, *names = stored.decode().split()
                 return request.decision(task_id, judge_list, names, min(int(expiry), expires_ms))
@@ -195,7 +195,11 @@ class VerdictCollector:
     async def _store_evidence(self, tally: VoteTally) -> None:
         key = verdict_keys.judge_evidence(self._root, self._group)
         for judge, evidence in list(tally.evidence.items()):
-            await self._engine.execute(0, "HSET", key, judge, evidence.encode())
+            try:
+                await self._engine.execute(0, "HSET", key, judge, evidence.encode())
+            except UnrecognizedData:
+                await self._engine.execute(0, "UNLINK", key)
+                await self._engine.execute(0, "HSET", key, judge, evidence.encode())
             await self._engine.execute(0, "EXPIRE", key, KEEP_S)
 
     async def close(self) -> None:

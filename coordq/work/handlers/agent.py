@@ -225,7 +225,7 @@ class Agent:
 
         The function gets the task's arguments and the proposed `answer`, which a liar may have
         written. Only True accepts it. Any other result rejects it, and so do an exception and an
-        answer that does not fit the type hint. Only `coordq judges run` calls it.
+        answer that the type hint would refuse or change. Only `coordq judges run` calls it.
 
         task: the name of a task that this agent has defined before.
         timeout: seconds after which the answer counts as rejected; 0: none.

@@ -21,6 +21,8 @@ JSON_BYTES_MAX: Final = 200 * 1024
 """The limit of arguments and of an answer: the result holds both, and the answer twice."""
 DISSENT_BYTES_MAX: Final = 64 * 1024
 DISSENTS_MAX: Final = 256
+_LEVELS_AROUND: Final = 20
+"""The nesting that is left for the verdict around an answer, and for flows that pass it on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +125,7 @@ class VerdictRequest:
                 f"The result of {self.task!r} has no certificate: no judges decided it. "
                 "Do not act on it."
             ) from None
-        certificate = Certificate.decode(encoded)
+        certificate = Certificate.decode(encoded, judge_list)
         certificate.verify(judge_list)
         decision = certificate.decision
         for matches, problem in (
@@ -146,8 +148,10 @@ def is_answer(value: bytes | None) -> bool:
     if value is None or len(value) > JSON_BYTES_MAX:
         return False
     try:
-        parsed = read_json(value)
-        dump_args("verdict", {"dissent": [{"value": parsed}]})
+        parsed = nested = read_json(value)
+        for _ in range(_LEVELS_AROUND):
+            nested = [nested]
+        dump_args("verdict", {"value": nested})
         return canonical_json(parsed) == value
     except ValueError:
         return False

@@ -87,9 +87,10 @@ class JudgeGroup:
     def create_users(self) -> None:
         """Gives each judge the user that `coordq acl judge` prints."""
         for name in self.names:
-            self.client.engine.execute(0, *self._acl(name))
+            self.client.engine.execute(0, *self.acl(name))
 
-    def _acl(self, name: str) -> list[str]:
+    def acl(self, name: str) -> list[str]:
+        """Returns the command that makes the Redis user of a judge."""
         where = {"namespace": self.client.namespace, "group": "default"}
         return judge_acl(name, **where, password=_PASSWORD, server_version="7")
 
@@ -101,7 +102,7 @@ class JudgeGroup:
     def start(self, *names: str) -> None:
         """Starts judges, and waits until they are ready."""
         for name in names:
-            url = self.url.replace("://", f"://{self._acl(name)[2]}:{_PASSWORD}@")
+            url = self.url.replace("://", f"://{self.acl(name)[2]}:{_PASSWORD}@")
             self._processes.env = {"JUDGE": name, "COORDQ_URL": url}
             (self.folder / f"{name}.log").unlink(missing_ok=True)
             files = (str(self.folder / "agents.py"), "--key", str(self.folder / f"{name}.key"))

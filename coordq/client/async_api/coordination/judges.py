@@ -17,6 +17,7 @@ from coordq.errors import (
     Conflict,
     InvalidEvidence,
     InvalidJudgeList,
+    InvalidSetting,
     JudgeNotFound,
     NoConsensusStore,
 )
@@ -56,8 +57,9 @@ class AsyncJudgesAPI:
     ) -> JudgeList:
         """Returns the latest list. Raises JudgeNotFound if there is none.
 
-        operator_key: the public key that must have signed it. Default: COORDQ_OPERATOR_PUBLIC_KEY,
-            and without that the key of the first list that this client reads.
+        operator_key: the public key that must have signed it. Default: COORDQ_OPERATOR_PUBLIC_KEY.
+            Without both a file is trusted. The store is not, as any worker can write there: that
+            raises InvalidSetting, unless this client has checked or changed the list before.
         stale: one voter of the store is enough; it returns the newest list seen so far.
 
         Raises InvalidJudgeList for a forged list, and one older than this client has seen.
@@ -73,6 +75,12 @@ class AsyncJudgesAPI:
                 raise _no_place() from None
             if stale and known and (found is None or found.version < known.version):
                 found = known
+            if found and not (known or operator_key or settings.get("OPERATOR_PUBLIC_KEY")):
+                raise InvalidSetting(
+                    "Whoever can write to the consensus store can put a list of judges there. Set "
+                    "COORDQ_OPERATOR_PUBLIC_KEY to what `coordq judges key operator.key --show` "
+                    "prints for the operator."
+                )
         return self._remember(path, self._check(found, group, known, operator_key))
 
     async def create(
@@ -175,9 +183,13 @@ class AsyncJudgesAPI:
     ) -> JudgeList:
         path, operator = _path(file), await run_in_thread(lambda: read_key(key))
         known = self._latest.get((path, check_name("group", group)))
-        return await self._commit(
-            path, group, lambda found: change(self._check(found, group, known), operator)
-        )
+
+        def change_own(found: JudgeList | None) -> JudgeList:
+            old = self._check(found, group, known)
+            old.check_operator(operator)  # also if nothing changes: the result is trusted
+            return change(old, operator)
+
+        return await self._commit(path, group, change_own)
 
     async def _commit(
         self, path: str, group: str, change: Callable[[JudgeList | None], JudgeList]

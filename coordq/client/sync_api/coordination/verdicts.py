@@ -18,7 +18,7 @@ from coordq.consensus.byzantine.judge_list import JudgeList
 from coordq.consensus.byzantine.judge_record import JudgeRecord, choose_judges
 from coordq.engine import keys, verdict_keys
 from coordq.engine.sync_engine import Engine
-from coordq.errors import Conflict, InvalidCertificate, InvalidEvidence
+from coordq.errors import Conflict, InvalidCertificate, InvalidEvidence, UnrecognizedData
 from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.stored_data import log_unreadable
@@ -60,7 +60,7 @@ class VerdictsAPI(APIBase):
             raise Conflict(f"Task {task_id} has no verdict yet. Ask `coordq why {task_id}`.")
         verdict = self.check_result(result_of(task), request, task_id)
         key = verdict_keys.verdict_dissent(self._root, verdict.certificate.decision.id)
-        with suppress(ValueError):
+        with suppress(ValueError, UnrecognizedData):
             dissent = read_dissent(read_json(self._engine.execute(0, "GET", key)))
             return replace(verdict, dissent=dissent or verdict.dissent)
         return verdict

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import secrets
 import shlex
+from contextlib import suppress
 
 import click
 
+from coordq.errors import CoordqError
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import print_text
@@ -29,10 +31,25 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str) -> None:
 
     client, password = cli.client, secrets.token_hex(24)
     version = read_info(client.engine.execute(0, "INFO")).get("redis_version", "0")
+    database = int(client.engine.execute(0, "CLIENT", "INFO").partition(b" db=")[2].split()[0])
     words = judge_acl(
-        name, namespace=client.namespace, group=group, password=password, server_version=version
+        name,
+        namespace=client.namespace,
+        group=group,
+        password=password,
+        server_version=version,
+        database=database,
     )
     cli.print({"user": words[2], "password": password, "command": words}, shlex.join(words))
     if not cli.json:
-        url = f"redis://{words[2].replace(':', '%3A')}:{password}@HOST:PORT?ns={client.namespace}"
+        login = f"{words[2].replace(':', '%3A')}:{password}"
+        url = f"redis://{login}@HOST:PORT/{database}?ns={client.namespace}"
         print_text(f"coordq: give only {name} this address: COORDQ_URL='{url}'", err=True)
+    with suppress(CoordqError):  # the operator may lack the right to ask
+        default_user = client.engine.execute(0, "ACL", "GETUSER", "default")
+        if default_user and {b"on", b"nopass"} <= set(default_user[1]):
+            print_text(
+                "coordq: the default user of this Redis has no password, so a judge that does not "
+                "log in gets its rights. Set `requirepass`.",
+                err=True,
+            )
