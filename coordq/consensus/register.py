@@ -7,6 +7,7 @@ its latest writes: the writer repeats the write, and finds out whose write made 
 from __future__ import annotations
 
 import struct
+import zlib
 from dataclasses import dataclass
 from typing import Final, Literal
 
@@ -16,8 +17,13 @@ WRITE_ID_BYTES: Final = 8
 KEPT_WRITE_IDS: Final = 64
 _MAGIC: Final = b"cq1"
 _HEADER: Final = struct.Struct(">3sQ?")
+_CHECKSUM_BYTES: Final = 4
 
 WriteOutcome = Literal["written", "conflict", "unknown"]
+
+
+def _checksum(content: bytes) -> bytes:
+    return zlib.crc32(content).to_bytes(_CHECKSUM_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,16 +38,18 @@ class Register:
     """The ids of the latest KEPT_WRITE_IDS writes, joined, newest first."""
 
     def encode(self) -> bytes:
-        """Returns what a store keeps."""
+        """Returns what a store keeps. It ends in a CRC-32, as the files of Redis have none."""
         header = _HEADER.pack(_MAGIC, self.version, self.value is not None)
-        return header + self.write_ids + (self.value or b"")
+        content = header + self.write_ids + (self.value or b"")
+        return content + _checksum(content)
 
     @classmethod
     def decode(cls, stored: bytes | None, *, key: str) -> Register:
         """Reads what `encode` wrote; nothing is a new register. Raises UnrecognizedData."""
         if not stored:
             return cls()
-        if stored.startswith(_MAGIC) and len(stored) >= _HEADER.size:
+        stored, crc = stored[:-_CHECKSUM_BYTES], stored[-_CHECKSUM_BYTES:]
+        if stored.startswith(_MAGIC) and len(stored) >= _HEADER.size and crc == _checksum(stored):
             _, version, has_value = _HEADER.unpack_from(stored)
             end = _HEADER.size + WRITE_ID_BYTES * min(version, KEPT_WRITE_IDS)
             if len(stored) >= end:

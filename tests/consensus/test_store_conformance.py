@@ -14,7 +14,14 @@ import pytest
 from chaos.history.register_history import RegisterHistory
 from coordq.consensus.register import KEPT_WRITE_IDS, Register
 from coordq.consensus.store import VALUE_BYTES_MAX, ConsensusStoreProtocol
-from coordq.errors import InvalidInput, NoMajority, OutcomeUnknown, PayloadTooLarge, Refused
+from coordq.errors import (
+    InvalidInput,
+    NoMajority,
+    NotFound,
+    OutcomeUnknown,
+    PayloadTooLarge,
+    Refused,
+)
 from tests.consensus.stores import (
     FULL,
     LONG_S,
@@ -176,6 +183,14 @@ async def test_the_status_names_all_voters(voters: Any, store_kind: str) -> None
 
     assert (status.kind, status.quorum, len({v.id for v in status.voters})) == (store_kind, 2, 3)
     assert all(v.version and v.round_trip_ms and v.address in status.url for v in status.voters)
+
+
+@in_event_loop
+async def test_removing_a_mistyped_address_is_an_error(voters: Any) -> None:
+    """The operator would go on to switch off a server that still votes."""
+    async with opened(voters.url) as store:
+        with pytest.raises(NotFound, match=":1 is not a voter"):
+            await store.remove_voters(["127.0.0.1:1"], timeout_s=LONG_S)
 
 
 @in_event_loop

@@ -23,6 +23,7 @@ from coordq.errors import InvalidURL, NoMajority, StoreAccessDenied, UnsafeServe
 T = TypeVar("T")
 REQUEST_TIMEOUT_MIN_S: Final = 0.2
 REQUEST_TIMEOUT_MAX_S: Final = 5.0
+KEEP_TIMEOUT_S: Final = 1.0
 LOGIN_TIMEOUT_S: Final = 2.0
 """Added for a login, for which etcd computes a slow hash."""
 RETRY_PAUSE_S: Final = 0.1
@@ -48,7 +49,7 @@ class EtcdEndpoints:
         self.request_timeout_s = REQUEST_TIMEOUT_MIN_S
         """Follows four times the measured round trip, and grows while requests time out."""
         self._url_checked = False
-        self._refresh_at = 0.0
+        self._refresh_at = self._keep_timeout_until = 0.0
         self._login_lock, self._url_lock = asyncio.Lock(), asyncio.Lock()
         self._attempt_slots = asyncio.Semaphore(IDLE_CONNECTIONS_MAX)
         """Without a limit, a burst of calls would time out and be repeated."""
@@ -124,19 +125,25 @@ class EtcdEndpoints:
             )
 
     async def call(
-        self, address: str, path: str, body: EtcdJSON, *, needs_leader: bool = False
+        self,
+        address: str,
+        path: str,
+        body: EtcdJSON,
+        *,
+        needs_leader: bool = False,
+        extra_s: float = 0.0,
     ) -> EtcdJSON:
-        """Sends a request to one member, and logs in if that is needed."""
+        """Sends a request to one member, and logs in if that is needed. extra_s: more time."""
         token = self.http.token
         try:
-            return await self._send(address, path, body, needs_leader=needs_leader)
+            return await self._send(address, path, body, needs_leader=needs_leader, extra_s=extra_s)
         except EtcdRequestFailed as failure:
             if not failure.needs_login:
                 raise
         async with self._login_lock:
             if self.http.token in {token, ""}:
                 await self._log_in(address)
-        return await self._send(address, path, body, needs_leader=needs_leader)
+        return await self._send(address, path, body, needs_leader=needs_leader, extra_s=extra_s)
 
     async def _log_in(self, address: str) -> None:
         if not self.url.password:
@@ -163,6 +170,8 @@ class EtcdEndpoints:
                 reply = await self.http.request(address, path, body, needs_leader=needs_leader)
         except TimeoutError:
             self._set_timeout(max(self.request_timeout_s, 1.25 * timeout_s))
+            # else quick requests would shorten it again before a large one is repeated
+            self._keep_timeout_until = clock.monotonic() + KEEP_TIMEOUT_S
             raise EtcdRequestFailed(NO_ANSWER) from None
         if path == "/v3/kv/txn":  # the others do not wait for a majority
             self._set_timeout(0.8 * self.request_timeout_s + 0.2 * 4 * (clock.monotonic() - began))
@@ -171,6 +180,8 @@ class EtcdEndpoints:
         return reply
 
     def _set_timeout(self, seconds: float) -> None:
+        if clock.monotonic() < self._keep_timeout_until:
+            seconds = max(seconds, self.request_timeout_s)
         self.request_timeout_s = min(max(seconds, REQUEST_TIMEOUT_MIN_S), REQUEST_TIMEOUT_MAX_S)
 
     def check_cluster(self, reply: EtcdJSON) -> None:

@@ -174,6 +174,8 @@ class EtcdMembers:
         ]
         if any(one in old for one in new):
             raise InvalidOption(f"{change.new} needs another peer URL than the member it replaces.")
+        if not (change.new or change.sent):
+            self._check_known(change.old, members)
         if change.new and not new:
             await self._add_learner(change, address, old)
         elif new and not new[0].get("name"):
@@ -187,6 +189,15 @@ class EtcdMembers:
         else:
             return True
         return False
+
+    def _check_known(self, addresses: list[str], members: list[EtcdJSON]) -> None:
+        """Raises NotFound, except for an address of the URL: it may be removed already."""
+        known = set(self._endpoints.url.addresses).union(*map(self._addresses, members))
+        if unknown := sorted(set(addresses) - known):
+            raise NotFound(
+                f"{unknown[0]} is not a voter; see `coordq consensus members`. If it was removed "
+                "already, leave it out."
+            )
 
     async def _add_learner(self, change: _MemberChange, address: str, old: list[EtcdJSON]) -> None:
         # one that the URL names may have been removed by an earlier, interrupted call

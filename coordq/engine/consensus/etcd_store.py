@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from coordq import clock
+from coordq.background_tasks import BackgroundTasks
 from coordq.consensus.register import KEPT_WRITE_IDS, Register, RegisterWrite
 from coordq.consensus.store import ConsensusStatus, WriteResult, check_value_size
 from coordq.engine.consensus.etcd_endpoints import RETRY_PAUSE_S, EtcdEndpoints
@@ -24,8 +25,14 @@ V = TypeVar("V")
 PREFIX: Final = b"coordq/"
 PAGE_KEYS: Final = 1000
 REMEMBERED_MAX: Final = 4096
-WATCH_S: Final = 2.0
-"""A silent watch is renewed after this time, because its member may have stopped."""
+SLOW_WRITE_BYTES_PER_S: Final = 256 * 1024
+"""A large write gets more time before it is sent again: each copy goes into the Raft log."""
+WATCH_S: Final = 30.0
+"""A silent watch is renewed after this time, because its connection may be lost."""
+WATCH_CHECK_S: Final = 1.0
+"""A member that serves watches is asked this often, because it may have stopped."""
+WATCHER_READS_AT_ONCE: Final = 4
+"""Watchers wait their turn, so that a write does not queue behind hundreds of them."""
 
 
 class _StoredRegister(NamedTuple):
@@ -44,6 +51,9 @@ class EtcdStore:
         """Without values. It saves a write the read of the write ids; etcd checks it."""
         self._unconfirmed: dict[tuple[str, bytes], None] = {}
         """Key and id of the writes that a request may have applied without a reply."""
+        self._watcher_reads = asyncio.Semaphore(WATCHER_READS_AT_ONCE)
+        self._member_checks: dict[str, tuple[float, bool]] = {}
+        """By address: when to ask again, and whether the member had a leader."""
 
     async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
         read = self._read_stale if stale else self._read_fresh
@@ -134,31 +144,69 @@ class EtcdStore:
             "success": [{"request_put": {"key": name, "value": b64encode(new.encode()).decode()}}],
             "failure": [{"request_range": {"key": name}}],
         }
-        reply = await self._endpoints.call(address, "/v3/kv/txn", transaction, needs_leader=True)
+        extra_s = len(new.value or b"") / SLOW_WRITE_BYTES_PER_S
+        reply = await self._endpoints.call(
+            address, "/v3/kv/txn", transaction, needs_leader=True, extra_s=extra_s
+        )
         if reply.get("succeeded"):
             return self._seen(key, new, int(reply["header"]["revision"]))
         return self._decode(key, reply["responses"][0]["response_range"])
 
     async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Register | None:
-        deadline = clock.monotonic() + timeout_s
-        while (left_s := deadline - clock.monotonic()) > 0:
-            try:
-                reply = await self._endpoints.run(partial(self._read_stale, key), timeout_s=left_s)
-            except NoMajority:
-                return None
-            register = self._decode(key, reply).register
-            if register.version > version:
-                return register
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(WATCH_S, deadline - clock.monotonic())):
+        deadline, read = clock.monotonic() + timeout_s, partial(self._read_stale, key)
+        with suppress(TimeoutError, NoMajority):
+            while True:
+                async with (
+                    asyncio.timeout(deadline - clock.monotonic()) as turn,
+                    self._watcher_reads,
+                ):
+                    turn.reschedule(None)  # `run` fails over when its own time ends
+                    reply = await self._endpoints.run(read, timeout_s=deadline - clock.monotonic())
+                register = self._decode(key, reply).register
+                if register.version > version:
+                    return register
+                async with asyncio.timeout(deadline - clock.monotonic()):
                     if changed := await self._watch(key, version, int(reply["header"]["revision"])):
                         return changed
                     await asyncio.sleep(RETRY_PAUSE_S)
         return None
 
     async def _watch(self, key: str, version: int, revision: int) -> Register | None:
+        """Returns a state after `version`; None when the watch must be renewed."""
+        address = self._endpoints.current
+        events = BackgroundTasks.start_awaited(self._follow(address, key, version, revision))
+        renew_at = clock.monotonic() + WATCH_S
+        try:
+            while clock.monotonic() < renew_at:
+                await asyncio.wait([events], timeout=WATCH_CHECK_S)
+                if events.done() or not await self._has_leader(address):
+                    break
+            return events.result() if events.done() else None
+        finally:
+            events.cancel()
+            await asyncio.gather(events, return_exceptions=True)
+
+    async def _has_leader(self, address: str) -> bool:
+        """Tells whether a member answers and has a leader. All watches share one question."""
+        ask_at, answer = self._member_checks.get(address, (0.0, True))
+        if clock.monotonic() < ask_at:
+            return answer
+        _remember(self._member_checks, address, (clock.monotonic() + WATCH_CHECK_S, answer))
+        request = {"key": _encode_key(""), "serializable": True}
+        try:
+            async with asyncio.timeout(WATCH_CHECK_S):
+                await self._endpoints.http.request(
+                    address, "/v3/kv/range", request, needs_leader=True
+                )
+            answer = True
+        except (EtcdRequestFailed, TimeoutError):
+            answer = False
+        self._member_checks[address] = (clock.monotonic() + WATCH_CHECK_S, answer)
+        return answer
+
+    async def _follow(self, address: str, key: str, version: int, revision: int) -> Register | None:
         """Follows a key after a revision. Returns None if the watch ends, as by a compaction."""
-        address, http = self._endpoints.current, self._endpoints.http
+        http = self._endpoints.http
         request = {"create_request": {"key": _encode_key(key), "start_revision": str(revision + 1)}}
         try:
             async with http.stream(address, "/v3/watch", request, needs_leader=True) as response:

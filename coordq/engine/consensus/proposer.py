@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeVar
@@ -76,7 +75,7 @@ class Proposer:
 
     async def read(self, name: bytes, deadline: float) -> Register:
         """Returns the latest state. It takes a ballot only to finish an abandoned write."""
-        async with self._holding(self._slots, deadline):
+        async with self._group.holding(self._slots, deadline):
             return (await self._read(name, deadline))[0]
 
     async def _read(self, name: bytes, deadline: float) -> tuple[Register, AcceptorStates]:
@@ -150,7 +149,7 @@ class Proposer:
     ) -> Register:
         """Writes after this client's earlier writes to the register, which it would outbid."""
         lock = self._locks.setdefault(name, asyncio.Lock())
-        async with self._holding(lock, deadline), self._holding(self._slots, deadline):
+        async with self._group.holding(lock, deadline), self._group.holding(self._slots, deadline):
             register = await self._write_with_promise(name, write, sent, deadline)
             attempt = 0
             while register is None:
@@ -163,20 +162,6 @@ class Proposer:
                 if register is None:
                     await self._back_off(attempt, deadline)
             return register
-
-    @asynccontextmanager
-    async def _holding(
-        self, lock: asyncio.Lock | asyncio.Semaphore, deadline: float
-    ) -> AsyncIterator[None]:
-        try:
-            async with asyncio.timeout(deadline - monotonic()):
-                await lock.acquire()
-        except TimeoutError:
-            raise self._group.no_majority("earlier calls of this client still wait") from None
-        try:
-            yield
-        finally:
-            lock.release()
 
     async def _write_with_promise(
         self, name: bytes, write: RegisterWrite, sent: list[VoterRound[int]], deadline: float
@@ -270,12 +255,14 @@ class Proposer:
         if monotonic() >= deadline:
             raise self._group.no_majority("voters were lost, or other writers were first")
 
-    async def list_names(self, prefix: bytes, deadline: float) -> AsyncIterator[list[bytes]]:
+    async def list_names(
+        self, prefix: bytes, deadline: Callable[[], float]
+    ) -> AsyncIterator[list[bytes]]:
         """Yields the sorted names of all registers with this prefix, each page from a quorum."""
         start, end = b"[" + prefix, b"(" + prefix + b"\xff"  # no UTF-8 text has this byte
         while True:
             _, replies = await self._group.ask_quorum(
-                "list_registers", start, end, PAGE_SIZE, read=itemgetter(1), deadline=deadline
+                "list_registers", start, end, PAGE_SIZE, read=itemgetter(1), deadline=deadline()
             )
             # beyond the first PAGE_SIZE of the union, a voter may have names that it did not send
             names = sorted(set().union(*replies.results.values()))[:PAGE_SIZE]

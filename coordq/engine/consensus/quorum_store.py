@@ -20,7 +20,7 @@ from coordq.consensus.store import (
 )
 from coordq.consensus.voter_configuration import Voter, VoterConfiguration, majority
 from coordq.engine.consensus import voter_keys
-from coordq.engine.consensus.proposer import Proposer, read_acceptor_state
+from coordq.engine.consensus.proposer import CALLS_AT_ONCE, Proposer, read_acceptor_state
 from coordq.engine.consensus.store_url import StoreURL, parse_address
 from coordq.engine.consensus.voter_changes import VoterChange
 from coordq.engine.consensus.voter_connection import SILENCE_MAX_S, wait_for_event
@@ -30,6 +30,8 @@ from coordq.errors import CoordqError, NoMajority, StoreAccessDenied, UnsafeServ
 
 WATCH_POLL_S: Final = 0.5
 """Voters publish commits. A watcher also reads this often, as a writer may die before that."""
+WATCH_POLLS_PER_S: Final = 100
+"""Of all watchers of a client together: many watchers read less often."""
 
 
 class QuorumStore:
@@ -38,6 +40,7 @@ class QuorumStore:
     def __init__(self, url: StoreURL) -> None:
         self._group = VoterGroup(url)
         self._proposer = Proposer(self._group)
+        self._stale_slots = asyncio.Semaphore(CALLS_AT_ONCE)
 
     async def read(self, key: str, *, stale: bool = False, timeout_s: float) -> Register:
         name, deadline = voter_keys.register_name(key), monotonic() + timeout_s
@@ -55,9 +58,10 @@ class QuorumStore:
         """Returns a round in which at least one voter has answered."""
         group, read = self._group, partial(read_acceptor_state, name)
         while True:
-            configuration = await group.configured(deadline)
-            replies = group.send(configuration, "read", name, known_version, read=read)
-            await replies.wait(group.round_deadline(deadline), partial(len, replies.results))
+            async with group.holding(self._stale_slots, deadline):
+                configuration = await group.configured(deadline)
+                replies = group.send(configuration, "read", name, known_version, read=read)
+                await replies.wait_unless_silent(deadline, partial(len, replies.results))
             if replies.results:
                 return configuration, replies
             if not configuration.has_quorum_without(replies.failed_with(CoordqError)):
@@ -94,7 +98,8 @@ class QuorumStore:
             return register if register.version > version else None
 
         await replies.wait_unless_overdue(deadline, newer)
-        next_poll = min(deadline, monotonic() + WATCH_POLL_S)
+        pause_s = max(WATCH_POLL_S, self._group.watcher_count / WATCH_POLLS_PER_S)
+        next_poll = min(deadline, monotonic() + pause_s)
         if (
             not newer()
             and configuration.is_quorum(states)
@@ -110,7 +115,8 @@ class QuorumStore:
         return newer()
 
     async def list_keys(self, prefix: str, *, timeout_s: float) -> list[str]:
-        pages = self._proposer.list_names(voter_keys.register_name(prefix), monotonic() + timeout_s)
+        deadline = monotonic() + timeout_s
+        pages = self._proposer.list_names(voter_keys.register_name(prefix), lambda: deadline)
         return [voter_keys.key_of(name) async for page in pages for name in page]
 
     async def status(self, *, timeout_s: float) -> ConsensusStatus:
@@ -192,7 +198,7 @@ class QuorumStore:
         await self._change(timeout_s).remove([parse_address(each, "quorum") for each in addresses])
 
     def _change(self, timeout_s: float) -> VoterChange:
-        return VoterChange(self._group, self._proposer, monotonic() + timeout_s)
+        return VoterChange(self._group, self._proposer, timeout_s)
 
     async def close(self) -> None:
         await self._group.close()

@@ -14,6 +14,7 @@ Only the voters keep state, so any later change finishes one that was interrupte
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -26,23 +27,27 @@ from coordq.consensus.voter_configuration import Voter, VoterConfiguration
 from coordq.engine.call import Argument
 from coordq.engine.consensus import voter_keys
 from coordq.engine.consensus.proposer import Proposer
-from coordq.engine.consensus.voter_connection import SILENCE_MAX_S
 from coordq.engine.consensus.voter_group import VoterGroup
 from coordq.engine.consensus.voter_round import WrongVoterIdentity
 from coordq.errors import NoMajority, NotFound, OutcomeUnknown, Refused, UnrecognizedData
 
 COPIES_AT_ONCE: Final = 16
+REPORT_EVERY_S: Final = 10.0
+_log = logging.getLogger("coordq.consensus")
 Plan = Callable[[VoterConfiguration], Awaitable[Sequence[Voter]]]
 """Returns the voters that the group should have."""
 
 
 class VoterChange:
-    """One change of the voters, which ends by a monotonic deadline."""
+    """One change of the voters, which is given up after `timeout_s` without progress."""
 
-    def __init__(self, group: VoterGroup, proposer: Proposer, deadline: float) -> None:
+    def __init__(self, group: VoterGroup, proposer: Proposer, timeout_s: float) -> None:
         self._group = group
         self._proposer = proposer
-        self._deadline = deadline
+        self._timeout_s = timeout_s
+        self._deadline = monotonic() + timeout_s
+        self._former_addresses = set(group.url.addresses)
+        """An earlier call may have removed these, so naming one is no mistake."""
 
     async def add(self, address: str) -> None:
         async def plan(current: VoterConfiguration) -> Sequence[Voter]:
@@ -56,8 +61,7 @@ class VoterChange:
             old = await self._find(current, old_address)
             new = await self._new_voter(current, new_address, replaces=old)
             if old is None and new not in current.voters:
-                addresses = ", ".join(voter.address for voter in current.voters)
-                raise NotFound(f"{old_address} is not a voter. Name one of {addresses}.")
+                raise _not_a_voter(old_address, current)
             if old not in {None, new} and new in current.voters:
                 raise Refused(f"{new_address} is a voter already. Name an empty server.")
             return [new if voter == old else voter for voter in current.voters]
@@ -72,14 +76,18 @@ class VoterChange:
         await self._run(plan)
 
     async def _find(self, current: VoterConfiguration, address: str) -> Voter | None:
-        """Returns the voter that has this address, or that answers at it."""
+        """Returns the voter that has this address, or that answers at it. Raises NotFound."""
         for voter in current.voters:
             if voter.address == address:
                 return voter
         replies = self._group.identify([address])
         await replies.wait(self._group.round_deadline(self._deadline))
         ids = {identity.id for identity in replies.results.values()}
-        return next((voter for voter in current.voters if voter.id in ids), None)
+        found = next((voter for voter in current.voters if voter.id in ids), None)
+        if found is None and address not in self._former_addresses:
+            raise _not_a_voter(address, current)
+        self._former_addresses.add(address)
+        return found
 
     async def _new_voter(
         self, current: VoterConfiguration, address: str, replaces: Voter | None = None
@@ -102,14 +110,29 @@ class VoterChange:
             if voters == current.voters:
                 return
             joint = current.begin_change(voters)
+            present = {voter.id for voter in current.voters}
+            staying = [voter for voter in voters if voter.id in present]
             for voter in set(voters) - set(current.voters):
                 await self._catch_up(voter)
-            await self._check_next_majority(joint)
+            # a change cannot be taken back, so the death of a new voter must not stop the group
+            if failures := await self._missing_majority(joint, staying):
+                raise Refused(
+                    "After this change no majority of the voters would answer, not counting a new "
+                    f"one ({failures}). Start those voters, or replace or remove them first."
+                )
             earlier_changes = current.generation // 2
             write = RegisterWrite(
                 joint.encoded, earlier_changes, secrets.token_bytes(WRITE_ID_BYTES)
             )
-            result = await self._proposer.compare_and_set(voter_keys.CHANGES, write, self._deadline)
+            try:
+                result = await self._proposer.compare_and_set(
+                    voter_keys.CHANGES, write, self._deadline
+                )
+            except OutcomeUnknown as error:
+                raise OutcomeUnknown(
+                    "The change of the voters may be decided. Keep the old and the new voters "
+                    "running, and repeat it."
+                ) from error
             if result.written:
                 await self._finish(joint)
                 return
@@ -120,56 +143,62 @@ class VoterChange:
             decided = (await self._proposer.read(voter_keys.CHANGES, self._deadline)).value
             current = await self._group.configured(self._deadline)
             joint = VoterConfiguration.decode(decided) if decided else None
+            if joint:
+                self._former_addresses.update(voter.address for voter in joint.voters)
             if joint and joint.generation >= current.generation:
-                await self._check_next_majority(joint)
+                if failures := await self._missing_majority(joint, joint.next_voters):
+                    raise Refused(
+                        "An earlier change is decided and must end first, but no majority of its "
+                        f"voters answers ({failures}). Start them with their data, and try again."
+                    )
                 await self._finish(joint)
             elif not current.next_voters:
                 return current
 
-    async def _check_next_majority(self, joint: VoterConfiguration) -> None:
-        """Raises Refused if the joint configuration would stop a group that works."""
+    async def _missing_majority(self, joint: VoterConfiguration, asked: Sequence[Voter]) -> str:
+        """Returns who fails, unless those of `asked` that answer are a majority after a change."""
         group, final = self._group, joint.finish_change()
         while True:
             current = await group.configured(self._deadline)
             if current.generation >= joint.generation:
-                return
-            replies = group.send(current, "configure", read=bool, voters=final.voters)
+                return ""
+            replies = group.send(current, "configure", read=bool, voters=asked)
             if await group.wait_for_quorum(final, replies, self._deadline):
-                return
+                return ""
             with suppress(NoMajority):
                 await group.recover(current, replies, self._deadline)
             if group.configuration is current and (
-                monotonic() >= self._deadline or not final.has_quorum_without(replies.errors)
+                monotonic() >= self._deadline
+                or not final.is_quorum({*replies.results, *replies.pending})
             ):
-                raise Refused(
-                    "After this change no majority of the voters would answer "
-                    f"({replies.describe_failures()}). Start those voters, or remove them first."
-                )
+                return replies.describe_failures()
 
     async def _finish(self, joint: VoterConfiguration) -> None:
-        group, deadline, final = self._group, self._deadline, joint.finish_change()
+        group, final = self._group, joint.finish_change()
         try:
             group.adopt(joint)
-            await self._for_each_register(lambda name: self._proposer.rewrite(name, deadline))
+            await self._for_each_register(
+                lambda name: self._proposer.rewrite(name, self._deadline), "the new majority"
+            )
             group.adopt(final)
-            await group.ask_quorum("configure", read=bool, deadline=deadline)
+            await group.ask_quorum("configure", read=bool, deadline=self._deadline)
         except NoMajority as error:
             raise OutcomeUnknown(
                 "The change of the voters is decided, but not finished. Keep the old and the new "
-                f"voters running, and repeat it, with more time if the store is large. {error}"
+                f"voters running, and repeat it. {error}"
             ) from error
         # removed voters get it too, to redirect clients that know only them
         replies = group.send(final, "configure", read=bool, voters=joint.all_voters)
-        await replies.wait(group.round_deadline(deadline))
+        await replies.wait(group.round_deadline(self._deadline))
 
     async def _catch_up(self, learner: Voter) -> None:
         try:
             await self._send_to_learner(learner, "configure")
-            await self._for_each_register(partial(self._copy_to_learner, learner))
+            await self._for_each_register(partial(self._copy_to_learner, learner), learner.address)
         except NoMajority as error:
             raise NoMajority(
                 f"{learner.address} did not catch up in time, and the voters are unchanged. "
-                f"Repeat the change, with more time if the store is large. {error}"
+                f"Repeat the change. {error}"
             ) from error
 
     async def _copy_to_learner(self, learner: Voter, name: bytes) -> None:
@@ -181,7 +210,7 @@ class VoterChange:
         while True:
             current = await group.configured(self._deadline)
             replies = group.send(current, script, *args, read=bool, voters=[learner])
-            await replies.wait(min(self._deadline, monotonic() + SILENCE_MAX_S))
+            await replies.wait_unless_silent(self._deadline, partial(len, replies.results))
             if replies.results:
                 return
             if replies.failed_with(WrongVoterIdentity):
@@ -192,8 +221,11 @@ class VoterChange:
             replies.raise_lasting_error()
             await group.recover(current, replies, self._deadline)
 
-    async def _for_each_register(self, copy: Callable[[bytes], Awaitable[None]]) -> None:
-        async for page in self._proposer.list_names(b"", self._deadline):
+    async def _for_each_register(
+        self, copy: Callable[[bytes], Awaitable[None]], target: str
+    ) -> None:
+        copied, report_at = 0, monotonic() + REPORT_EVERY_S
+        async for page in self._proposer.list_names(b"", lambda: self._deadline):
             for start in range(0, len(page), COPIES_AT_ONCE):
                 names = page[start : start + COPIES_AT_ONCE]
                 errors = await asyncio.gather(*map(copy, names), return_exceptions=True)
@@ -207,3 +239,13 @@ class VoterChange:
                         ) from error
                     if error:
                         raise error
+                copied += len(names)
+                self._deadline = monotonic() + self._timeout_s
+            if monotonic() >= report_at:
+                report_at = monotonic() + REPORT_EVERY_S
+                _log.warning("Still copying registers to %s: %d so far.", target, copied)
+
+
+def _not_a_voter(address: str, current: VoterConfiguration) -> NotFound:
+    addresses = ", ".join(voter.address for voter in current.voters)
+    return NotFound(f"{address} is not a voter. Name one of {addresses}.")

@@ -62,8 +62,12 @@ class _ReplyProtocol(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._reader.feed(data)
         try:
-            while self.owner and (reply := self._reader.gets()) is not False:
+            reply = self._reader.gets()
+            if self.owner and reply is False:
+                self.owner.receive_part()
+            while self.owner and reply is not False:
                 self.owner.receive(reply)
+                reply = self._reader.gets()
         except hiredis.ProtocolError:
             self.connection_lost(ConnectionError("it is not a Redis or Valkey server"))
 
@@ -179,6 +183,10 @@ class VoterConnection:
         self._awaited.extend((on_reply, now, len(request)) for request, on_reply in requests)
         if not self._transport.is_closing():
             self._transport.write(b"".join(request for request, _ in requests))
+
+    def receive_part(self) -> None:
+        """Notes that a long reply is arriving, so the voter is not silent."""
+        self._silent_since = monotonic()
 
     def receive(self, reply: Any) -> None:
         """Passes a reply to the oldest request, or a published message to `on_message`."""

@@ -9,8 +9,8 @@ import asyncio
 import random
 import secrets
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coordq.clock import monotonic
@@ -28,11 +28,15 @@ from coordq.engine.consensus.voter_connection import (
     SILENCE_MAX_S,
     VoterConnection,
 )
-from coordq.engine.consensus.voter_round import RequestRejected, VoterRound, WrongVoterIdentity
+from coordq.engine.consensus.voter_round import (
+    ROUND_TIMEOUT_MIN_S,
+    RequestRejected,
+    VoterRound,
+    WrongVoterIdentity,
+)
 from coordq.errors import CoordqError, InvalidURL, NoMajority, Refused
 
 T = TypeVar("T")
-ROUND_TIMEOUT_MIN_S: Final = 0.5
 PAUSE_MAX_S: Final = 0.5
 _PAUSE_UNIT_MIN_S: Final = 0.001
 WRONG_IDENTITY: Final = (
@@ -59,6 +63,7 @@ class VoterGroup:
         self._connections: dict[str, VoterConnection] = {}
         self._id_at: dict[str, str] = {}  # who answers at each address of the URL
         self._last_round_s = 0.0
+        self.watcher_count = 0
         self._watchers: dict[bytes, set[asyncio.Event]] = {}
 
     def connection(self, address: str) -> VoterConnection:
@@ -204,7 +209,9 @@ class VoterGroup:
             return configuration.is_quorum(replies.results)
 
         began, end = monotonic(), self.round_deadline(deadline)
-        await replies.wait(end, lambda: agreed() or replies.failed_with(RequestRejected))
+        await replies.wait_unless_silent(
+            deadline, lambda: agreed() or replies.failed_with(RequestRejected)
+        )
         await replies.wait_unless_overdue(end, agreed)
         self._last_round_s = monotonic() - began
         if agreed():
@@ -232,6 +239,21 @@ class VoterGroup:
             self.identify(self.url.addresses)  # its names may lead to newer voters by now
             if not await _pause_before_retry(deadline):
                 raise self.no_majority(replies.describe_failures())
+
+    @asynccontextmanager
+    async def holding(
+        self, lock: asyncio.Lock | asyncio.Semaphore, deadline: float
+    ) -> AsyncIterator[None]:
+        """Holds a lock. Raises NoMajority if it is not free in time."""
+        try:
+            async with asyncio.timeout(deadline - monotonic()):
+                await lock.acquire()
+        except TimeoutError:
+            raise self.no_majority("earlier calls of this client still wait") from None
+        try:
+            yield
+        finally:
+            lock.release()
 
     def no_majority(self, why: str) -> NoMajority:
         return NoMajority(
@@ -265,10 +287,12 @@ class VoterGroup:
         event = asyncio.Event()
         watchers = self._watchers.setdefault(channel, set())
         watchers.add(event)
+        self.watcher_count += 1
         try:
             yield event
         finally:
             watchers.remove(event)
+            self.watcher_count -= 1
             if not watchers:
                 del self._watchers[channel]
                 for connection in self._connections.values():

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import shutil
 import socket
 import stat
 import subprocess
@@ -31,6 +32,10 @@ _STOP_TIMEOUT_S: Final = 10.0
 _LOCK_TIMEOUT_S: Final = 1.0
 _PAUSE_S: Final = 0.005
 _READY: Final = b"Ready to accept connections"
+_DAMAGED: Final = ("-check-aof", "Error reading the RDB", "RDB CRC error")
+_FREE_BYTES_MIN: Final = 1024 * 1024
+_REPLY_LIMIT: Final = "client-output-buffer-limit pubsub 512mb 0 0\n"
+"""A client that watches counts as a subscriber, and may await 128 replies of 2 MiB."""
 _WATCHDOG: Final = ("/bin/sh", "-c", "trap '' HUP INT TERM; read -r line; kill -s KILL 0")
 _FIRST_DATA_FILES: Final = ("appendonlydir/appendonly.aof.1.incr.aof", "appendonly.aof")
 _TLS_SETTINGS: Final = {
@@ -116,6 +121,12 @@ class VoterProcess:
         """Raises VoterFailed, with the last output of the server, if it has ended."""
         if not self.is_running:
             output = data_dir.last_words(self.directory, self._log_from) or "nothing"
+            if any(sign in output for sign in _DAMAGED):
+                raise self._failed(
+                    f"has a damaged data file. Do not repair it, whatever {data_dir.LOG} advises: "
+                    "the voter would keep its identity and forget votes. Start it with an empty "
+                    "directory, and take it in with `coordq consensus replace`."
+                )
             raise self._failed(
                 f"has ended. Its last output: {output.rstrip('.')}. "
                 f"Read {data_dir.LOG} there, and start it again with the same directory."
@@ -146,7 +157,8 @@ class VoterProcess:
             settings[_TLS_SETTINGS[name]] = str(Path(path).absolute())
         if self._tls_files:
             settings |= {"port": "0", "tls-port": str(self.port)}
-        return "".join(f"{name} {_quote(value)}\n" for name, value in settings.items()).encode()
+        lines = "".join(f"{name} {_quote(value)}\n" for name, value in settings.items())
+        return (lines + _REPLY_LIMIT).encode()
 
     def _bind_address(self) -> str:
         try:
@@ -172,6 +184,8 @@ class VoterProcess:
         names = {entry.name for entry in self.directory.iterdir()} - {"lost+found"}
         if names and LOCK not in names:
             raise self._failed("found files that are not a voter's. Give an empty directory.")
+        if shutil.disk_usage(self.directory).free < _FREE_BYTES_MIN:  # it could not even log that
+            raise self._failed("has a full disk. Make room, but delete none of its data files.")
         if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):
             self.directory.chmod(0o700)
 

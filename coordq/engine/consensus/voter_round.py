@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from coordq.clock import monotonic
 from coordq.engine.call import Argument
-from coordq.engine.consensus.voter_connection import RequestNotSent, VoterConnection, wait_for_event
+from coordq.engine.consensus.voter_connection import (
+    SILENCE_MAX_S,
+    RequestNotSent,
+    VoterConnection,
+    wait_for_event,
+)
 from coordq.errors import CoordqError, StoreFull, UnrecognizedData
 from coordq.stored_data import READ_ERRORS
 
 T = TypeVar("T")
+ROUND_TIMEOUT_MIN_S: Final = 0.5
 
 
 class RequestRejected(Exception):
@@ -35,6 +41,7 @@ class VoterRound(Generic[T]):
         self.pending: dict[str, VoterConnection] = {}
         self.addresses: dict[str, str] = {}
         self._read = read
+        self._began = monotonic()
         self._changed = asyncio.Event()
 
     def send(self, voter: str, connection: VoterConnection, script: str, *args: Argument) -> None:
@@ -59,6 +66,22 @@ class VoterRound(Generic[T]):
         """Waits until all have replied, `until()` is true, or the monotonic deadline has come."""
         while self.pending and not until() and monotonic() < deadline:
             await wait_for_event(self._changed, deadline)
+
+    async def wait_unless_silent(self, deadline: float, until: Callable[[], object]) -> None:
+        """Waits like `wait`, but only until it would help to send the request again.
+
+        A repetition queues behind the first request, and adds to the load that made that one slow.
+        It helps once the silent connections are replaced. It may also reach a voter that has
+        failed: then the others may be overdue for only ROUND_TIMEOUT_MIN_S.
+        """
+        while self.pending and not until():
+            overdue_at = max(voter.overdue_at for voter in self.pending.values())
+            end = min(deadline, overdue_at + SILENCE_MAX_S)
+            if self.errors:
+                end = min(end, max(overdue_at, self._began) + ROUND_TIMEOUT_MIN_S)
+            if monotonic() >= end:
+                return
+            await wait_for_event(self._changed, end)
 
     async def wait_unless_overdue(
         self, deadline: float, until: Callable[[], object] = lambda: False

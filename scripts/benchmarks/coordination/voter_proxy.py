@@ -39,7 +39,7 @@ class VoterProxy:
 
     def __init__(self, port: int, target: int) -> None:
         self.lost_replies = 0
-        self.reply_delay_s = 0.0
+        self.reply_delay_s = self.reply_s_per_byte = 0.0
         self.requests: list[bytes] | None = None
         """Set it to a list to record what clients send."""
         self._port, self._target = port, target
@@ -109,7 +109,7 @@ class VoterProxy:
                 if link.loses_reply:
                     self.lost_replies += 1
                     break
-                time.sleep(self.reply_delay_s)
+                time.sleep(self.reply_delay_s + len(data) * self.reply_s_per_byte)
                 self._wait_while_cut(link)
                 link.client.sendall(data)
         link.shut_down()

@@ -16,7 +16,7 @@ from coordq.engine.consensus.proposer import PAGE_SIZE
 from coordq.engine.consensus.voter_group import form_group
 from coordq.errors import CoordqError, NoMajority, Refused
 from tests.consensus.quorum.voters import LONG_S, SHORT_S, Voters, script_sha, write
-from tests.waiting import wait_until
+from tests.waiting import wait_until, wait_until_async
 
 pytestmark = pytest.mark.live
 OPERATOR = """
@@ -146,6 +146,42 @@ def test_changes_of_operators_who_race_all_take_effect_once(voters: Voters) -> N
     assert voters.states(store) == dict.fromkeys((2, 3, 4, 5), "voting")
     assert voters.form(2, 3, 4, 5).generation == 7
     voters.kill(0, 1, 2)
+    assert voters.run(write(store, "k", 1)).written
+
+
+def test_no_change_makes_the_group_depend_on_its_new_voter(voters: Voters) -> None:
+    """If that one died, two running voters of three could neither decide nor go back."""
+    store, at = voters.group(spares=1), voters.addresses
+    voters.kill(2)
+
+    with pytest.raises(Refused, match="replace or remove them first"):
+        voters.run(store.add_voter(at[3], timeout_s=LONG_S))
+    with pytest.raises(Refused, match="replace or remove them first"):
+        voters.run(store.replace_voter(at[0], at[3], timeout_s=LONG_S))
+
+    voters.kill(3)
+    assert voters.run(write(store, "k")).written
+
+
+def test_a_new_voter_that_dies_in_the_change_is_replaced(voters: Voters) -> None:
+    """The old one is lost too, and the operator has given up."""
+    store, at = voters.group(spares=2, proxied=True), voters.addresses
+    voters.run(write(store, "k"))
+    voters.kill(2)
+    voters.proxies[0].drop_request(b"data/k\r\n$46\r\n0000000002", times=10**6)
+
+    async def interrupt() -> None:
+        change = asyncio.create_task(store.replace_voter(at[2], at[3], timeout_s=LONG_S))
+        await wait_until_async(lambda: voters.proxies[0].dropped)
+        change.cancel()
+        await asyncio.wait([change])
+
+    voters.run(interrupt())
+    voters.kill(3)
+    voters.proxies[0]._rules.clear()
+    voters.run(store.replace_voter(at[3], at[4], timeout_s=LONG_S))
+
+    voters.kill(0)
     assert voters.run(write(store, "k", 1)).written
 
 

@@ -207,7 +207,11 @@ class AsyncConsensusGroup:
         return (await self.status()).voters
 
     async def add_voter(self, address: str, *, timeout: float | timedelta = 120.0) -> None:
-        """Adds the voter at HOST:PORT, which catches up before it votes. Safe to repeat."""
+        """Adds the voter at HOST:PORT, which catches up before it votes. Safe to repeat.
+
+        timeout: seconds, as for the other changes. On `quorum://` they start anew whenever
+        registers were copied, so a store of any size can be changed.
+        """
         _check_addresses(address)
         timeout_s = arguments.request_seconds(timeout)
         await self._on_store(lambda store: store.add_voter(address, timeout_s=timeout_s))
@@ -221,7 +225,10 @@ class AsyncConsensusGroup:
         await self._on_store(lambda store: store.replace_voter(old, new, timeout_s=timeout_s))
 
     async def remove_voters(self, *addresses: str, timeout: float | timedelta = 120.0) -> None:
-        """Removes voters by a decision of the present majority. Safe to repeat."""
+        """Removes voters by a decision of the present majority. Safe to repeat.
+
+        Raises NotFound for an address that is neither a voter nor in the store's URL.
+        """
         _check_addresses(*addresses)
         timeout_s = arguments.request_seconds(timeout)
         await self._on_store(lambda store: store.remove_voters(addresses, timeout_s=timeout_s))

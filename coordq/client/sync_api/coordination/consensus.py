@@ -205,7 +205,11 @@ class ConsensusGroup:
         return (self.status()).voters
 
     def add_voter(self, address: str, *, timeout: float | timedelta = 120.0) -> None:
-        """Adds the voter at HOST:PORT, which catches up before it votes. Safe to repeat."""
+        """Adds the voter at HOST:PORT, which catches up before it votes. Safe to repeat.
+
+        timeout: seconds, as for the other changes. On `quorum://` they start anew whenever
+        registers were copied, so a store of any size can be changed.
+        """
         _check_addresses(address)
         timeout_s = arguments.request_seconds(timeout)
         self._on_store(lambda store: store.add_voter(address, timeout_s=timeout_s))
@@ -217,7 +221,10 @@ class ConsensusGroup:
         self._on_store(lambda store: store.replace_voter(old, new, timeout_s=timeout_s))
 
     def remove_voters(self, *addresses: str, timeout: float | timedelta = 120.0) -> None:
-        """Removes voters by a decision of the present majority. Safe to repeat."""
+        """Removes voters by a decision of the present majority. Safe to repeat.
+
+        Raises NotFound for an address that is neither a voter nor in the store's URL.
+        """
         _check_addresses(*addresses)
         timeout_s = arguments.request_seconds(timeout)
         self._on_store(lambda store: store.remove_voters(addresses, timeout_s=timeout_s))
