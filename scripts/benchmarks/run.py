@@ -23,7 +23,14 @@ from benchmarks import (
     tasks,
     time_to_agent,
 )
-from benchmarks.coordination import consensus, elections, gossip, verdicts
+from benchmarks.coordination import (
+    consensus,
+    elections,
+    gossip,
+    overhead,
+    thousand_agents,
+    verdicts,
+)
 from benchmarks.redis_server import BenchmarkServer
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
@@ -54,9 +61,19 @@ STEPS: dict[str, Step] = {
     "sessions": sessions.sessions,
     "elections": lambda _: elections.elections(),
     "consensus": lambda _: consensus.consensus(),
+    "overhead": overhead.overhead,
+    "thousand-agents": thousand_agents.thousand_agents,
 }
-ONCE = ("gossip", "gossip-false-deaths", "elections", "verdicts", "consensus")
-"""These repeat what they measure, so by default they run once."""
+ONCE = (
+    "gossip",
+    "gossip-false-deaths",
+    "elections",
+    "verdicts",
+    "consensus",
+    "overhead",
+    "thousand-agents",
+)
+"""These take long or repeat what they measure, so by default they run once."""
 LONG = (
     *ONCE,
     "time-to-agent",

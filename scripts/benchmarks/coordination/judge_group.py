@@ -48,15 +48,18 @@ class JudgeGroup:
     """Judges j0, j1, ... with a list for one fault, a client, and a worker. A context manager.
 
     While it is open, COORDQ_JUDGES_FILE of this process names its list.
+    words: more arguments for the worker and the judges.
     """
 
     worker: BenchmarkProcess
 
-    def __init__(self, url: str, size: int = 4, *, agents: str = AGENTS) -> None:
+    def __init__(
+        self, url: str, size: int = 4, *, agents: str = AGENTS, words: Sequence[str] = ()
+    ) -> None:
         self.url = url
         self.names = [f"j{number}" for number in range(size)]
         self.judges: dict[str, BenchmarkProcess] = {}
-        self._agents = agents
+        self._agents, self._words = agents, words
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
@@ -97,7 +100,9 @@ class JudgeGroup:
     def start_worker(self) -> None:
         """Starts an ordinary worker, which has the judges' tasks too."""
         self._processes.env = {}
-        self.worker = self._processes.worker("worker", self.url, "agents.py", "--processes", "1")
+        self.worker = self._processes.worker(
+            "worker", self.url, "agents.py", "--processes", "1", *self._words
+        )
 
     def start(self, *names: str) -> None:
         """Starts judges, and waits until they are ready."""
@@ -106,7 +111,7 @@ class JudgeGroup:
             self._processes.env = {"JUDGE": name, "COORDQ_URL": url}
             (self.folder / f"{name}.log").unlink(missing_ok=True)
             files = (str(self.folder / "agents.py"), "--key", str(self.folder / f"{name}.key"))
-            command = [sys.executable, "-m", "coordq", "judges", "run", *files]
+            command = [sys.executable, "-m", "coordq", "judges", "run", *files, *self._words]
             self.judges[name] = self._processes.start(name, command)
         wait_until(lambda: all(map(self._is_ready, names)), "the judges start", within_s=300)
 

@@ -93,4 +93,5 @@ def _fields(advice: ConsensusAdvice) -> Fields:
         *fields,
         ("tolerates", f"{format_number(advice.tolerates)} {failures}"),
         ("cost", f"{messages}, {rounds} for {purpose}"),
+        ("cost basis", "a formula; `scripts/bench.py overhead` in coordq's source measures time"),
     ]
