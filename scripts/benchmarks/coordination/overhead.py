@@ -74,6 +74,7 @@ class GossipMembers:
     def __init__(self, stack: AsyncExitStack) -> None:
         self._keys = [os.urandom(32)]
         self._members: list[tuple[GossipNode, dict[str, str]]] = []
+        self._locks: dict[str, asyncio.Lock] = {}
         stack.push_async_callback(self._close)
 
     def grow(self, agents: int) -> None:
@@ -89,11 +90,12 @@ class GossipMembers:
             results.clear()
             node.set_metadata(results)
 
-    def share(self, agent: int, result: str) -> None:
+    async def share(self, agent: int, result: str) -> None:
         """Begins to spread a result."""
         node, results = self._members[agent % len(self._members)]
-        results[str(agent)] = result
-        node.set_metadata(results)
+        async with self._locks.setdefault(node.name, asyncio.Lock()):
+            results[str(agent)] = result
+            await asyncio.to_thread(node.set_metadata, results)  # as client.gossip does
 
     async def wait_until_all_know(self) -> float:
         """Waits for up to SPREAD_S; returns the share of members that have all the last results."""
@@ -163,7 +165,7 @@ async def _sharing(
         if top_group and agent % TEAM == 0:
             await commit(top_group, f"team-{agent}", result)
         if gossip:
-            gossip.share(agent, result)
+            await gossip.share(agent, result)
 
     return Strategy(step, gossip)
 
