@@ -20,12 +20,14 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import NamedTuple
 
 from local_voters import COORDQ, local_voters, running
 
 import coordq
 from coordq import Client
+from coordq.errors import GossipUnreachable
 
 
 class Decision(NamedTuple):
@@ -39,7 +41,7 @@ class Decision(NamedTuple):
 def decide(leader: Client, epoch: int, model: str) -> Decision:
     """Commits a model, unless a later leader has; returns the decision that stands."""
     new = {"epoch": epoch, "model": model}
-    entry = leader.consensus.update(
+    entry = leader.consensus.with_timeout(60).update(
         "model", lambda old: new if epoch >= old["epoch"] else old, default=new
     )
     return Decision(version=entry.version, **entry.value)
@@ -55,7 +57,6 @@ class Follower:
 
     def __init__(self, client: Client) -> None:
         self.gossip = client.gossip
-        self.gossip.join()
         self.decision = Decision(0, 0, "none")
 
     def listen(self) -> list[Decision]:
@@ -67,10 +68,12 @@ class Follower:
 
 
 def wait_for(condition: Callable[[], object]) -> None:
-    """Waits for up to two minutes."""
-    for _ in range(1200):
-        if condition():
-            return
+    """Waits for up to two minutes, also for a first member that has not started or is busy."""
+    deadline = time.monotonic() + 120
+    while time.monotonic() < deadline:
+        with suppress(GossipUnreachable):
+            if condition():
+                return
         time.sleep(0.1)
     raise TimeoutError
 
@@ -88,7 +91,6 @@ def show(followers: list[Follower], news: Decision) -> None:
 def run(connect: Callable[[], Client], members: int) -> None:
     """Lets two leaders decide, one of which is late with its news."""
     ann, bob = connect(), connect()
-    wait_for(lambda: ann.fleet.status().supervisors)  # the first member; the others join it
     followers = [Follower(connect()) for _ in range(members)]
 
     print("-- ann leads, and decides v1; then v2, but stalls before she announces it")
@@ -120,7 +122,8 @@ def main(members: int = 100) -> None:
     clients: list[Client] = []
 
     def connect() -> Client:
-        clients.append(coordq.connect(consensus=url))
+        clients.append(coordq.connect(consensus=url, redis_timeout=60))
+        wait_for(clients[-1].gossip.join)
         return clients[-1]
 
     with running("supervisor", "--gossip=127.0.0.1:0"), local_voters() as (url, _):
