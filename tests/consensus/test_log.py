@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq import ConsensusGroup
+from coordq import ConsensusGroup, clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.client.consensus.log_cursor import LogCursor
 from coordq.client.consensus.log_slots import LogSlots
@@ -228,3 +228,16 @@ async def test_a_reader_ahead_of_the_log_is_not_hit_by_a_trim(
         await log.trim(2)
 
         assert await cursor.follow(reader, math.inf) == [coordq.LogEntry(3, 3)]
+
+
+@one_store
+async def test_only_a_writer_with_rivals_pauses(store_url: str, namespace: str) -> None:
+    """Else the last winner keeps the log to itself, until the others give up with Conflict."""
+    async with two_links(store_url, namespace) as links:
+        a, b = (LogWriter(LogSlots(link.scope, "l"), BackgroundTasks()) for link in links)
+        for writer in (a, b, a):
+            await writer.append(b"[1]", 1)
+        pause_until = a.slots.pause_until
+        await a.append(b"[1]", 1)
+
+        assert 0 == b.slots.pause_until < pause_until < clock.monotonic()

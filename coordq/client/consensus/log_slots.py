@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Sequence
 from math import inf
 from typing import Final
 
+from coordq import clock
 from coordq.client.consensus.register_scope import PAGE, ConflictRetries, RegisterScope, gather_all
 from coordq.consensus.json_value import unrecognized
 from coordq.consensus.log import (
@@ -22,6 +24,11 @@ from coordq.errors import Conflict, InvalidOption, LogFull, NoMajority, OutcomeU
 
 SEARCH_AFTER_CONFLICTS: Final = 4
 """A writer that has lost so many slots in a row may be far behind, and searches for the end."""
+CONTENDED_COMMITS: Final = 8
+PAUSE_COMMITS: Final = 2
+PAUSE_MAX_S: Final = 0.5
+"""After a conflict, a writer's next CONTENDED_COMMITS are each followed by a pause, in which
+others can make about PAUSE_COMMITS."""
 TRIM_STEP: Final = 1024
 """A trim stores its progress after so many slots."""
 
@@ -36,6 +43,9 @@ class LogSlots:
         """The index that the batch sent last was to follow."""
         self._scope = scope.below(f"{self.key}/")
         self._ring_slots = ring_slots
+        self._pauses_left = 0
+        self.pause_until = 0.0
+        """Until this monotonic time the next slot is left to other writers."""
 
     def _locate(self, slot: int) -> tuple[str, int]:
         number, empty_version = locate_slot(slot, self._ring_slots)
@@ -113,9 +123,11 @@ class LogSlots:
             key, empty_version = self._locate(slot)
             self.sent_after = after
             batch = encode_batch(arrays, after=after, count=count)
+            sent_at = clock.monotonic()
             written, register = await self._scope.write(key, batch, empty_version)
             state = self._observe(slot, register).state
             if written:
+                self._plan_pause(clock.monotonic() - sent_at, has_lost=retries.count > 0)
                 return after
             if state == "blocked":
                 raise LogFull(
@@ -125,6 +137,13 @@ class LogSlots:
             retries.lost()  # without a pause, in which the next slot would be taken too
             if state == "trimmed" or retries.count % SEARCH_AFTER_CONFLICTS == 0:
                 await self.find_end()
+
+    def _plan_pause(self, commit_s: float, *, has_lost: bool) -> None:
+        """The winner of a slot knows the next one first, and would keep winning without a pause."""
+        self._pauses_left = CONTENDED_COMMITS if has_lost else max(self._pauses_left - 1, 0)
+        if self._pauses_left:
+            pause_s = min(PAUSE_COMMITS * commit_s, PAUSE_MAX_S) * random.uniform(0.5, 1.5)
+            self.pause_until = clock.monotonic() + pause_s
 
     async def trim(self, through: int) -> None:
         """Hides the entries up to an index, then empties their slots, except the log's last."""

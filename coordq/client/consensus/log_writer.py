@@ -56,7 +56,7 @@ class LogWriter:
         return await result
 
     async def _write_pending(self) -> None:
-        while batch := self._take_batch():
+        while batch := await self._next_batch():
             before = self.slots.end.slot
             try:
                 await self._write(batch)
@@ -69,6 +69,13 @@ class LogWriter:
             if self.slots.end.slot // BOUNDS_EVERY_SLOTS > before // BOUNDS_EVERY_SLOTS:
                 with suppress(CoordqError):  # it only shortens a search
                     await self.slots.raise_bounds(LogBounds(filled_slots=self.slots.end.slot))
+
+    async def _next_batch(self) -> list[PendingAppend]:
+        """Leaves other writers their turn first, except with a condition, which would get old."""
+        pause_s = self.slots.pause_until - clock.monotonic()
+        if pause_s > 0 and self._pending and self._pending[0].if_last_index is None:
+            await asyncio.sleep(pause_s)
+        return self._take_batch()
 
     def _take_batch(self) -> list[PendingAppend]:
         """Takes what fits into a register. An append with a condition goes alone."""
