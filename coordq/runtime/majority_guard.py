@@ -73,7 +73,7 @@ class MajorityGuard:
             return
         call = report_majority(shard, store_id, reached=reached, by=self._name)
         if await self._engine.run(call):
-            self._log_once(f"the fleet is read-only: no majority of {binding.url} answers")
+            self._log_once(f"the fleet is read-only: no majority of {self._known_url} answers")
         elif reached:
             self._problem = ""
 
