@@ -24,6 +24,7 @@ from coordq.engine.consensus.etcd_endpoints import REQUEST_TIMEOUT_MIN_S
 from coordq.engine.consensus.etcd_store import PAGE_KEYS
 from coordq.engine.consensus.store_url import parse_store_url
 from tests.consensus.stores import (
+    FULL,
     LONG_S,
     SHORT_S,
     in_event_loop,
@@ -350,3 +351,41 @@ def test_without_pre_vote_it_does() -> None:
     """So the test above can fail, and the guide has a reason to ask for --pre-vote."""
     with start_cluster("etcd", proxied=True, words=["--pre-vote=false"]) as etcd:
         assert return_raises_term(etcd)
+
+
+@pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
+@in_event_loop
+async def test_only_root_replaces_a_member_and_may_ask_a_follower() -> None:
+    """Some versions of etcd drop the login when a follower passes a promotion on."""
+    with start_cluster("etcd", words=["--bcrypt-cost=4"]) as etcd:
+        follower = etcd.addresses[(etcd.leader() + 1) % 3]
+        enable_login(etcd)
+        new = etcd.start_spare()
+        async with opened(f"etcd://ann:secret@{follower}") as store:
+            with pytest.raises(errors.StoreAccessDenied, match="role root"):
+                await store.replace_voter(follower, new, timeout_s=LONG_S)
+        async with opened(f"etcd://root:secret@{follower}") as store:
+            await store.replace_voter(follower, new, timeout_s=LONG_S)
+
+            await wait_for_voters(store, [one for one in etcd.addresses if one != follower])
+
+
+@pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
+@pytest.mark.parametrize("clients", [True, False])
+@in_event_loop
+async def test_a_watch_leaves_a_member_that_is_cut_off(
+    *, clients: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It does so before its next renewal, whether or not the member still answers."""
+    monkeypatch.setattr("coordq.engine.consensus.etcd_store.WATCH_S", 2 * LONG_S)
+    with start_cluster("etcd", proxied=True) as etcd:
+        async with opened(etcd.url) as store, opened(etcd.url) as writer:
+            for proxy in etcd.proxies:
+                proxy.requests = []
+            waiting = asyncio.create_task(store.wait_for_change("k", 0, timeout_s=LONG_S))
+            serving = await wait_until_async(
+                lambda: [n for n in range(3) if b"/v3/watch" in b"".join(etcd.proxies[n].requests)]
+            )
+            etcd.cut(serving[0], clients=clients)
+
+            assert (await put(writer, "k", b"")).register == await waiting

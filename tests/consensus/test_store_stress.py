@@ -71,6 +71,13 @@ def test_nobody_is_advised_to_repair_the_file_of_a_voter() -> None:
     assert "--fix" not in raised.value.message
 
 
+def test_a_voter_without_room_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its log would stay empty, and the start would wait two minutes for it."""
+    monkeypatch.setattr("coordq.engine.consensus.voter_process._FREE_BYTES_MIN", 2**70)
+    with pytest.raises(VoterFailed, match="has a full disk"), VoterCluster():
+        pass
+
+
 def test_a_voter_keeps_a_watcher_that_awaits_large_replies() -> None:
     """By default Redis drops a subscriber at 32 MiB, which would ask for the same again."""
     with (
