@@ -118,11 +118,11 @@ async def test_a_write_does_not_queue_behind_all_watchers() -> None:
             await wait_for_voters(store, voters.addresses)
             requests = voters.proxies[0].requests = list[bytes]()
             watchers = [store.wait_for_change("w", 0, timeout_s=LONG_S) for _ in range(200)]
-            *changes, _, written = await asyncio.gather(
+            *changes, _, _ = await asyncio.gather(
                 *watchers, put(store, "lease", b""), put(store, "w", b"")
             )
 
-        assert set(changes) == {written.register}
+            assert set(changes) == {await store.read("w", timeout_s=LONG_S)}
         assert (
             b"".join(requests).partition(b"data/lease")[0].count(script_sha("read"))
             <= CALLS_AT_ONCE + 1

@@ -13,7 +13,7 @@ from coordq.engine.consensus import quorum_store, voter_keys
 from coordq.engine.consensus.proposer import CALLS_AT_ONCE, PAGE_SIZE
 from coordq.engine.consensus.quorum_store import QuorumStore
 from coordq.engine.consensus.voter_connection import PENDING_MAX_IF_OVERDUE
-from coordq.engine.consensus.voter_group import ROUND_TIMEOUT_MIN_S
+from coordq.engine.consensus.voter_round import ROUND_TIMEOUT_MIN_S
 from coordq.errors import NoMajority, OutcomeUnknown, StoreFull, UnrecognizedData
 from tests.consensus.quorum.voters import LONG_S, SHORT_S, Voters, record_key, script_sha, write
 from tests.waiting import wait_until_async
