@@ -211,10 +211,14 @@ def test_a_worker_cannot_fill_the_memory_of_a_judge(redis_server: Server) -> Non
         for name in four.names[1:]:
             four.judges[name].kill()
         requests = verdict_keys.verdict_requests(four.root, "default")
-        for _ in range(280):
+        log = four.judges["j0"].log
+
+        def ask() -> None:
             decision = four.decision("nobodys", "x" * 10**6, Quorum())
             redis_server.ask("XADD", requests, "MAXLEN", 8, "*", "open", decision.encode())
-            log = four.judges["j0"].log
-            wait_until(lambda log=log, one=decision: one.request_id in log.read_text())
+            wait_until(lambda: decision.request_id in log.read_text())
+
+        for _ in range(270):
+            ask()
 
         assert "waits: 269 are open" in log.read_text()

@@ -145,7 +145,7 @@ def test_a_large_flood_is_not_downloaded_again_every_two_seconds(
     """With ids in the future it is there after each pause, at no cost to its writer."""
     key, soon = stream(namespace, "flood"), clock.now_ms() + 10**6
     for number in range(48):
-        redis_server.ask("XADD", key, soon + number, *["m", bytes(4096)] * 64)
+        redis_server.ask("XADD", key, soon + number, *[b"m", bytes(4096)] * 64)
 
     async def talk() -> None:
         async with await open_async_engine(redis_server.url, namespace=namespace) as engine:
