@@ -87,3 +87,12 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_versions_of_etcd_are_judged(level: str, versions: str) -> None:
     """Each limit is tried from both sides."""
     assert {judge_etcd_version(version)[0] for version in versions.split()} == {level}
+
+
+@pytest.mark.parametrize("text", ["quorum://a,b,c", "etcd://ann:s3cret@a"])
+def test_a_printed_address_can_be_used(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Operators are told to pass it on after a change of voters."""
+    monkeypatch.setenv("COORDQ_CONSENSUS_PASSWORD", "s3cret")
+    url = parse_store_url(text)
+
+    assert parse_store_url(url.shown) == url

@@ -162,6 +162,14 @@ def test_judges_that_cannot_agree_say_so(
     assert handle.get().attempt == 1
 
 
+def test_without_any_answer_the_error_says_where_to_look(group: JudgeGroup) -> None:
+    """A mistyped task leaves nothing to judge, and so no dissent to show."""
+    handle = group.client.tasks.enqueue("nobodys", quorum=Quorum(agree="judge"))
+
+    with pytest.raises(errors.TaskFailed, match="Their logs say why: an unknown task"):
+        handle.result(90)
+
+
 @pytest.mark.parametrize("how", ["exit", "huge"])
 def test_a_failing_handler_is_only_dissent(group: JudgeGroup, how: str) -> None:
     """Neither the verdict nor its judge ends with it."""

@@ -3,7 +3,8 @@
     etcd://[user:password@]host[:2379],host,host
     quorum://[[user]:password@]host[:7379],host,host
 
-A `quorum://` address without a password takes COORDQ_CONSENSUS_PASSWORD.
+A `quorum://` address without a password takes COORDQ_CONSENSUS_PASSWORD. So does any address with
+the password `***`, so that a printed address can be used as it is.
 
 `etcd+tls://` and `quorum+tls://` use TLS, and take the paths of PEM files under the names that a
 `rediss://` URL has for them: `?ssl_ca_certs=...&ssl_certfile=...&ssl_keyfile=...`.
@@ -25,6 +26,7 @@ from coordq.errors import InvalidURL
 StoreKind = Literal["etcd", "quorum"]
 DEFAULT_PORTS: Final = {"etcd": 2379, "quorum": 7379}
 _TLS_FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+_HIDDEN: Final = "***"
 _PORT_MAX: Final = 65535
 _SCHEME: Final = re.compile(r"(etcd|quorum)(\+tls)?://")
 _ADDRESS: Final = re.compile(
@@ -53,7 +55,7 @@ class StoreURL:
     @property
     def shown(self) -> str:
         """The URL with its password hidden."""
-        return self._format("***")
+        return self._format(_HIDDEN)
 
     def __str__(self) -> str:
         return self.shown
@@ -93,8 +95,8 @@ def parse_store_url(text: object) -> StoreURL:
     login, _, rest = text[scheme.end() :].rpartition("@")
     hosts, _, query = rest.partition("?")
     username, password = _parse_login(login, kind)
-    if kind == "quorum" and not password:
-        password = settings.get("CONSENSUS_PASSWORD") or ""
+    if password == _HIDDEN or (kind == "quorum" and not password):
+        password = settings.get("CONSENSUS_PASSWORD") or password
     tls = bool(scheme[2])
     url = StoreURL(
         kind, _parse_hosts(hosts, kind), username, password, tls, _parse_query(query, tls=tls)

@@ -234,9 +234,10 @@ class VoterConnection:
         return [(pack(("CONFIG", "GET", name)), self._on_setting) for name in SAFE_SETTINGS]
 
     def _access_denied(self, error: Exception) -> StoreAccessDenied:
+        why = "it needs a password" if str(error).startswith("NOAUTH") else error
         return StoreAccessDenied(
-            f"The voter {self.address} refused the connection ({error}). Check the user, the "
-            "password and the TLS files in the address of the store."
+            f"The voter {self.address} refused the connection ({why}). Check the user, the "
+            "password and the TLS files in the address of the store, or COORDQ_CONSENSUS_PASSWORD."
         )
 
     def _succeeded(self, reply: Any) -> bool:

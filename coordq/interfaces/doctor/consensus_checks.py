@@ -89,7 +89,8 @@ def check_majority(status: ConsensusStatus) -> DoctorFinding:
     voting = sum(voter.state == "voting" for voter in status.voters)
     message = f"{voting} of {len(status.voters)} voters vote, and a decision needs {status.quorum}"
     if not status.has_majority:
-        message = f"no majority, so only stale reads work: {message}"
+        readable = any(voter.state in ("voting", "catching-up") for voter in status.voters)
+        message = f"no majority{', so only stale reads work' if readable else ''}: {message}"
     grade: Grade = "ok" if status.has_majority else "bad"
     return finding("consensus", grade, message, url=status.url, voting=voting, quorum=status.quorum)
 
@@ -104,7 +105,12 @@ def check_voters(status: ConsensusStatus) -> Iterator[DoctorFinding]:
             advice = "Name only the members of one cluster"
         elif voter.state == "wrong-identity" and not any(one.id for one in status.voters):
             advice = "If this is a new group, run: coordq consensus init"
-        problem = f": {voter.problem.rstrip('.')}" if voter.problem else ""
+        elif voter.state == "unreachable" and not status.has_majority:
+            advice = "Check its address, or start it with its data"
+        elif voter.state == "wrong-identity" and not status.has_majority:
+            advice = "Only a majority can replace it. If most disks are lost, make a new group"
+        problem = voter.problem.removeprefix(f"{voter.address}: ").rstrip(".")
+        problem = problem and f": {problem}"
         message = f"{voter.address} ({voter.state}){problem}. {advice.format(voter.address)}"
         yield finding("voter", grade, message.strip(), address=voter.address, state=voter.state)
 

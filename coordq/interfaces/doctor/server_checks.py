@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 from coordq.clock import monotonic, now_ms
 from coordq.durations import format_duration
 from coordq.errors import CoordqError
-from coordq.interfaces.doctor import fleet_checks, gossip_checks, task_checks
+from coordq.interfaces.doctor import fleet_checks, gossip_checks, judge_checks, task_checks
 from coordq.interfaces.doctor.finding import DoctorFinding, Grade, finding
-from coordq.interfaces.views.text_format import format_number, format_size
+from coordq.interfaces.views.text_format import format_number, format_size, one_line
 from coordq.wording import pluralize
 
 if TYPE_CHECKING:
@@ -58,7 +58,23 @@ def run_checks(
             except CoordqError as error:
                 yield finding(name, "bad", f"the check failed: {error}", code=error.code)
         yield from _check_consensus(consensus, client)
-        yield finding("mode", "info", LEASE_MODE if consensus is None else CONSENSUS_MODE)
+        yield from _check_mode(consensus, client)
+
+
+def _check_mode(url: str | None, client: Client) -> Iterator[DoctorFinding]:
+    """The fleet may use a store that this command was not given."""
+    from coordq.fleet.store_binding import get_binding
+
+    bound = ""
+    with suppress(CoordqError):  # the check of the supervisors has reported it
+        bound = client.engine.run(get_binding()).url
+    if bound and url is None:
+        message = (
+            f"not checked: supervisors are elected through {bound}. Set COORDQ_CONSENSUS; or, "
+            "to go on without a store, stop them and run: coordq fleet lease-mode"
+        )
+        yield finding("consensus", "warn", one_line(message))
+    yield finding("mode", "info", CONSENSUS_MODE if url or bound else LEASE_MODE)
 
 
 def _check_consensus(url: str | None, client: Client | None) -> Iterator[DoctorFinding]:
@@ -264,6 +280,7 @@ CHECKS: Final = {
     "supervisors": fleet_checks.check_supervisors,
     "read-only": fleet_checks.check_read_only,
     "gossip": gossip_checks.check_gossip,
+    "judges": judge_checks.check_judges,
     "queues": _check_queues,
     "tasks": task_checks.check_tasks,
     "schedules": task_checks.check_schedules,

@@ -233,4 +233,9 @@ def _describe(tally: VoteTally) -> str:
     for (judge, kind), value in sorted(said.items()):
         shown = f" {value[:40].decode(errors='replace')}" if value else ", see its log"
         parts.append(f"{judge} {kind}{shown}.")
+    if tally.outcome and not said:
+        parts.append(
+            "No judge answered in time. Their logs say why: an unknown task, wrong arguments, or "
+            "a handler that fails or takes longer than view_timeout."
+        )
     return " ".join(parts)

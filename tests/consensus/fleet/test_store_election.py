@@ -17,6 +17,7 @@ from coordq.fleet.election import publish_epoch
 from coordq.fleet.leader_events import add_leader_events
 from coordq.fleet.store_binding import get_binding
 from coordq.interfaces.doctor.fleet_checks import check_supervisors
+from coordq.interfaces.doctor.server_checks import run_checks
 from coordq.interfaces.fleet_commands import send_fleet_command
 from tests import replicas
 from tests.clusters import Cluster
@@ -61,6 +62,10 @@ def test_a_fleet_moves_to_a_store_and_back(
         wait_until(lambda: problem in next(check_supervisors(client)).message, what="doctor")
         assert elected.stop() == 0
         assert client.fleet.status().leader is None
+        checks = run_checks(lambda: connect(redis_url, namespace=namespace))
+        said = {one.check: one.message for one in checks}
+        assert "coordq fleet lease-mode" in said["consensus"]
+        assert said["mode"].startswith("with a consensus store")
         client.fleet.use_lease_mode()
         without.wait_until_it_leads(times=2)
 

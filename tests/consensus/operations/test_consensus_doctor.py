@@ -110,3 +110,14 @@ def test_a_status_is_judged(count: int, first: dict[str, Any], expected: dict[st
     status = ConsensusStatus("etcd", "etcd://a", tuple(voters), count // 2 + 1, has_majority=True)
 
     assert {one.check: one.grade for one in check_status(status) if one.grade != "ok"} == expected
+
+
+@pytest.mark.parametrize("state", ["unreachable", "wrong-identity"])
+def test_nothing_impossible_is_advised(state: Any) -> None:
+    """A replacement needs a majority, and a stale read needs a voter."""
+    voters = tuple(VoterStatus(f"192.0.2.{n}:7379", str(n), state, "") for n in range(3))
+    status = ConsensusStatus("quorum", "quorum://a", voters, 2, has_majority=False)
+
+    said = " ".join(one.message for one in check_status(status))
+    assert "consensus replace" not in said
+    assert "stale" not in said

@@ -92,6 +92,8 @@ def test_only_a_majority_changes_the_voters(shell: Shell) -> None:
         assert shell.json("consensus", "add", cluster.start_spare())["quorum"] == 3
         cluster.kill(0)
         assert shell.json("consensus", "remove", cluster.addresses[0], "--yes")["quorum"] == 2
+        again = shell("consensus", "remove", cluster.addresses[0], "--yes")
+        assert "start processes with COORDQ_CONSENSUS='quorum://" in again.stderr
         cluster.kill(2)
         cluster.kill(3)
 

@@ -156,7 +156,7 @@ def test_a_wrong_password_is_no_outage(voters: Voters) -> None:
         server.ask("CONFIG", "SET", "requirepass", "right")
 
     for password in ("", "s3cret"):
-        with pytest.raises(StoreAccessDenied, match="Check the user") as raised:
+        with pytest.raises(StoreAccessDenied, match=r"Check the user.*COORDQ_CONS") as raised:
             voters.read(voters.open(replace(url, password=password)), "k")
         assert "s3cret" not in str(raised.value)
     assert voters.run(write(voters.open(replace(url, password="right")), "k")).written

@@ -250,5 +250,5 @@ def _decode(stored: Any) -> JudgeList | None:
 def _no_place() -> NoConsensusStore:
     return NoConsensusStore(
         "The list of judges needs a file or a consensus store. "
-        "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS."
+        "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker."
     )

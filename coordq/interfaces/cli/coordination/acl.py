@@ -19,12 +19,14 @@ acl_command = CLIGroup("acl", help="Print Redis users with few rights.")
 @acl_command.command("judge")
 @click.argument("name")
 @option("--group NAME", "The list of judges. Default: the one named default.", default="default")
-def acl_judge(cli: GlobalOptions, *, name: str, group: str) -> None:
-    """Print the command that makes the Redis user of a judge; pipe it into redis-cli.
+@option("--apply", "Also run it, on the primaries of this namespace.", is_flag=True)
+def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None:
+    """Print the command that makes the Redis user of a judge; --apply also runs it.
 
     The user appends to its own stream, and reads the requests and the streams of its group. Its
-    new random password is printed once, to stderr. Users are not replicated: run the command on
-    every server, and keep it with ACL SAVE or CONFIG REWRITE. Needs Redis 7 or Valkey.
+    new random password is printed once, to stderr. Users are not replicated: run the printed
+    command on every other server, and keep it with ACL SAVE or CONFIG REWRITE. Needs Redis 7 or
+    Valkey.
     """
     from coordq.engine.judge_acl import judge_acl
     from coordq.engine.schema import read_info
@@ -40,10 +42,13 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str) -> None:
         server_version=version,
         database=database,
     )
+    if apply:
+        for shard in range(client.engine.shards):
+            client.engine.execute(shard, *words)
     cli.print({"user": words[2], "password": password, "command": words}, shlex.join(words))
     if not cli.json:
         login = f"{words[2].replace(':', '%3A')}:{password}"
-        url = f"redis://{login}@HOST:PORT/{database}?ns={client.namespace}"
+        url = f"{_judge_url(client.engine.address.shown, login, database)}?ns={client.namespace}"
         print_text(f"coordq: give only {name} this address: COORDQ_URL='{url}'", err=True)
     with suppress(CoordqError):  # the operator may lack the right to ask
         default_user = client.engine.execute(0, "ACL", "GETUSER", "default")
@@ -53,3 +58,14 @@ def acl_judge(cli: GlobalOptions, *, name: str, group: str) -> None:
                 "log in gets its rights. Set `requirepass`.",
                 err=True,
             )
+
+
+def _judge_url(url: str, login: str, database: int) -> str:
+    """Keeps scheme, hosts and database. Another owner can use no local socket or TLS file."""
+    scheme, _, rest = url.partition("://")
+    place = rest.partition("?")[0].rpartition("@")[2]
+    if not scheme.startswith("redis"):
+        scheme, place = "redis", "HOST:PORT"
+    if scheme in ("redis", "rediss"):  # the query may have named the database
+        place = f"{place.partition('/')[0]}/{database}"
+    return f"{scheme}://{login}@{place}"

@@ -69,7 +69,7 @@ def add_command(cli: GlobalOptions, *, address: str, timeout: float) -> None:
     """
     store = open_consensus(cli, timeout)
     store.add_voter(address, timeout=timeout)
-    _print_status(cli, store.status())
+    _print_change(cli, store.status())
 
 
 @click.command("replace", cls=CLICommand)
@@ -84,7 +84,7 @@ def replace_command(cli: GlobalOptions, *, old: str, new: str, timeout: float) -
     """
     store = open_consensus(cli, timeout)
     store.replace_voter(old, new, timeout=timeout)
-    _print_status(cli, store.status())
+    _print_change(cli, store.status())
 
 
 @click.command("remove", cls=CLICommand)
@@ -103,9 +103,15 @@ def remove_command(
     before = store.members()
     store.remove_voters(*addresses, timeout=timeout)
     status = store.status()
-    _print_status(cli, status)
+    _print_change(cli, status)
     if (removed := len(before) - len(status.voters)) < len(addresses):
         print_text(f"Removed {removed} of {len(addresses)}: the others were no voters.", err=True)
+
+
+def _print_change(cli: GlobalOptions, status: ConsensusStatus) -> None:
+    _print_status(cli, status)
+    if not cli.json:
+        print_text(f"From now on, start processes with COORDQ_CONSENSUS='{status.url}'", err=True)
 
 
 def _print_status(cli: GlobalOptions, status: ConsensusStatus) -> None:

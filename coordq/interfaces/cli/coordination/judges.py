@@ -104,7 +104,7 @@ def judges_dev(cli: GlobalOptions, **options: Any) -> None:
 
     if (file := settings.get("JUDGES_FILE")) is None:
         raise click.UsageError(
-            "Callers, workers and judges need the list: export COORDQ_JUDGES_FILE=judges.json"
+            "Callers, workers and judges need the list: `export COORDQ_JUDGES_FILE=judges.json`."
         )
     namespace = parse(cli.url, namespace=cli.namespace).namespace
     _run_judges(cli, set_up_dev_judges(Path(file).expanduser(), namespace), **options)
