@@ -8,6 +8,7 @@ import pytest
 
 from coordq.engine.gossip.values import GossipEvent, GossipMember, MemberState
 from coordq.fleet.membership import gossip_view
+from coordq.fleet.membership.failure_detector import FailureDetector
 from tests.fleet.membership.simulated_fleet import SimulatedFleet, SimulatedWorker
 
 
@@ -158,3 +159,40 @@ def test_gossip_never_changes_who_is_reachable(seed: int) -> None:
 
         assert plain.beats == lied_to.beats
         assert plain.found.quorum.reachable == lied_to.found.quorum.reachable
+
+
+@pytest.mark.parametrize("redis_first", [False, True])
+def test_a_minority_stays_read_only_while_gossip_loses_a_zone_slowly(*, redis_first: bool) -> None:
+    """A lone leader probes one after the other. The first ones are no crashes to be forgotten."""
+    fleet = SimulatedFleet(FailureDetector(on_minority="read-only"))
+    fleet.add_workers(3, "a")
+    zone = fleet.add_workers(8, "b")
+    hear(fleet, "alive", *fleet.workers.values())
+    fleet.pass_time(20_000)
+
+    fleet.kill(*zone)
+    if redis_first:
+        cut_off(fleet, *zone)
+    for worker in zone:
+        hear(fleet, "dead", worker)
+        fleet.pass_time(6000)
+    fleet.pass_time(120_000)
+
+    assert fleet.kinds("read-only", "writable") == ["read-only"]
+    assert fleet.found.quorum.known == 11
+    assert redis_first or not fleet.kinds("worker-dead", "worker-cut-off")
+
+
+def test_a_crash_within_a_partition_is_forgotten_once_that_has_healed() -> None:
+    """And it is reported once."""
+    fleet, zone = start()
+    cut_off(fleet, *zone)
+    hear(fleet, "dead", zone[0])
+    fleet.pass_time(120_000)
+
+    fleet.resume(*zone[1:])
+    fleet.pass_time(120_000)
+
+    assert fleet.kinds("worker-dead") == ["worker-dead"]
+    assert not fleet.detector.state.partitions
+    assert zone[0].name not in fleet.members

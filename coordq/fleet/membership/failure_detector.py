@@ -43,6 +43,7 @@ FORGET_AFTER_MS: Final = 60_000
 """How long a crashed worker stays a member, unless it is replaced or forgotten."""
 UNHEALTHY_MAX: Final = 200
 """How many unhealthy workers the report names."""
+_JUDGED_BY_GOSSIP: Final = (WorkerHealth.CUT_OFF, WorkerHealth.DEAD)
 
 
 @dataclass(slots=True)
@@ -348,9 +349,14 @@ class FailureDetector:
             for one in silent
             if one.member.health is WorkerHealth.CUT_OFF and self._gossip.is_alive(one.member.name)
         )
+        # Few members need long to probe many: the rest of such a zone may only seem to be alive.
+        failing = {one.member.zone for one in silent if self._gossip.is_missed(one.member.name)}
         for worker in silent:
             member = worker.member
             if member.health is not WorkerHealth.CUT_OFF and self._is_cut_off(worker, now_ms):
+                doubtful = member.zone in failing and self._is_in_partition(member)
+                if doubtful and not self._gossip.reports_cut_off(member.name):
+                    continue
                 self.workers.put(worker, WorkerHealth.CUT_OFF, now_ms)
                 found.events.append(event_texts.cut_off(member, now_ms))
             elif member.health is not WorkerHealth.DEAD and self._gossip.is_lost(member.name):
@@ -365,13 +371,15 @@ class FailureDetector:
             alive_in_zone and self._gossip.knows(member.name)
         ):
             return
-        partition = self.state.partitions.get(member.zone)
-        if partition is not None and member.name in partition.missing and not alive_in_zone:
+        if self._is_in_partition(member) and not alive_in_zone:
             self.workers.put(worker, WorkerHealth.PARTITIONED, now_ms)
             return
-        self._remove_from_partitions(member.name)
         self.workers.put(worker, WorkerHealth.DEAD, now_ms)
         found.events.append(event_texts.lost_by_gossip(member, alive_in_zone=alive_in_zone))
+
+    def _is_in_partition(self, member: Member) -> bool:
+        partition = self.state.partitions.get(member.zone)
+        return partition is not None and member.name in partition.missing
 
     # -- recovery ----------------------------------------------------------------------------------
 
@@ -381,8 +389,8 @@ class FailureDetector:
             found.info_needed |= set(partition.returned)
             for name in sorted(partition.stragglers(now_ms, beat_ms=beat_ms)):
                 partition.mark_crashed(name)
-                if self.workers.members[name].member.health is WorkerHealth.CUT_OFF:
-                    continue  # alive, and from now on cut off alone
+                if self.workers.members[name].member.health in _JUDGED_BY_GOSSIP:
+                    continue
                 self.workers.put(self.workers.members[name], WorkerHealth.DEAD, now_ms)
                 found.events.append(event_texts.straggler(name, partition.zone))
             if partition.settled(now_ms, beat_ms=beat_ms):
@@ -398,6 +406,8 @@ class FailureDetector:
         for name, worker in list(self.workers.members.items()):
             expired = now_ms - worker.member.since_ms >= self._forget_after_ms
             if worker.member.health is WorkerHealth.DEAD and expired:
+                if self._is_in_partition(worker.member):
+                    continue  # only gossip calls it dead: that must not make a minority a majority
                 self._remove(name)
                 found.events.append(event_texts.forgotten(worker.member, now_ms))
 

@@ -78,6 +78,16 @@ class GossipView:
             return False
         return self._now_ms - seen.since_ms >= CONFIRM_MS
 
+    def is_missed(self, worker: str) -> bool:
+        """Whether gossip suspects a worker, or has lost it in the last minute."""
+        seen = self._known.get(member_name(worker))
+        return seen is not None and (not seen.live or seen.member.state == "suspect")
+
+    def reports_cut_off(self, worker: str) -> bool:
+        """Whether a worker has said that it lacks Redis: so it was heard after that began."""
+        seen = self._known.get(member_name(worker))
+        return seen is not None and seen.member.cut_off
+
     def is_cut_off(self, worker: str, silence_ms: int) -> bool:
         """Whether a worker lives that Redis has not heard for `silence_ms`.
 
@@ -90,8 +100,8 @@ class GossipView:
 
     def evidence(self, workers: Iterable[str]) -> str:
         """What gossip adds to a verdict, from "; " on; "" if it knows none of the workers."""
-        known = [seen for name in workers if (seen := self._known.get(member_name(name)))]
-        silent = sum(not seen.live or seen.member.state == "suspect" for seen in known)
+        known = list(filter(self.knows, workers))
+        silent = sum(map(self.is_missed, known))
         if not known:
             return ""
         if not silent:
