@@ -2,7 +2,7 @@
 
 The members are the nodes that workers run, with the same timing and with encryption, on loopback.
 They share four processes. The one that is killed has a process of its own, and gets SIGKILL.
-Their only metadata is the load. Starting 1,000 needs an idle machine: see `GossipCluster.grow`.
+Their only metadata is the load. Progress goes to stderr.
 """
 
 from __future__ import annotations
@@ -25,19 +25,27 @@ from coordq.fleet.gossip.keyring import new_key
 SIZES = (10, 30, 100, 300, 1000)
 PROCESSES = 4
 SETTLE_S = 300
-JOIN_AT_ONCE = 50
-SPARE_PACKETS_PER_S = 1500
-IDLE_PACKETS_PER_S = 2 / TIMING["probe_interval"]
-"""Without news a member gets two packets in an interval: a probe and an answer."""
+JOIN_AT_ONCE = 25
+"""The news of so many joins fits into one packet."""
+SPARE_PACKETS_PER_S = 4000
+"""The next members join when all together get no more than this beyond their probes."""
+IDLE_PACKETS_PER_PROBE = 3
+"""Without news there are two, the probe and its answer, however slow the machine is."""
 _BUSY = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
 
 
 class GossipCluster:
-    """Members in a few processes, which end with `stack`."""
+    """Members in a few processes, which end with `stack`. sizes: those it will grow to."""
 
-    def __init__(self, stack: ExitStack, processes: int) -> None:
+    def __init__(self, stack: ExitStack, processes: int, sizes: Sequence[int]) -> None:
         self.key, self.seed, self._size = new_key(), "", 0
         self.hosts = [stack.enter_context(MemberProcess(self.key)) for _ in range(processes)]
+        self._first_members = [
+            (self.hosts[at % processes], f"f{at}")
+            for at in range(max(sizes) // JOIN_AT_ONCE + len(sizes))
+        ]
+        for host, name in self._first_members:
+            host.call("reserve", name)
         print(f"gossip: kinship {kinship_version()}, {processes} processes, loopback, {TIMING}")
 
     def call_all(self, *command: Any) -> list[Any]:
@@ -49,21 +57,29 @@ class GossipCluster:
     def grow(self, size: int) -> None:
         """Adds members, and waits until all know each other and the news of that has died down.
 
-        Each member passes on each join about 16 times. One machine cannot do that for 1,000 joins
-        in a row. So a batch first forms a group of its own, whose news then shares packets.
+        Each member passes on each join about 16 times, in a packet of its own if joins come one by
+        one. So a batch first forms a group of its own, whose news then shares packets.
+
+        The first member of each batch has run since the beginning. A group counts time from its
+        oldest member, and kinship drops packets that are 30 s behind as replays. A young group
+        would lose probes while it merges, and on shared cores each suspicion causes further ones.
         """
+        began = clock.monotonic()
         while self._size < size:
+            self._settle(spare_packets_per_s=SPARE_PACKETS_PER_S)
             numbers = range(self._size, min(size, self._size + JOIN_AT_ONCE))
-            batch = [(self.hosts[number % len(self.hosts)], f"m{number}") for number in numbers]
-            first = batch[0][0].call("add", batch[0][1], "")
-            for host, name in batch[1:]:
-                host.call("add", name, first)
-            self._size = numbers.stop
-            for part in (batch[:1], batch[1:]) if self.seed else ():
-                for host, name in part:
-                    host.call("join", name, self.seed)
-                self._settle(spare_packets_per_s=SPARE_PACKETS_PER_S)
-            self.seed = self.seed or first
+            first_host, name = self._first_members.pop()
+            first = first_host.call("add", name, "")
+            for at, host in enumerate(self.hosts):
+                names = [f"m{number}" for number in numbers[1:] if number % len(self.hosts) == at]
+                host.send("add_all", names, first)
+            for host in self.hosts:
+                host.result()
+            if self.seed:
+                first_host.call("join", [name], self.seed)
+                self.call_all("join", [f"m{number}" for number in numbers[1:]], self.seed)
+            self.seed, self._size = first, numbers.stop
+            _report(f"{self._size} of {size} members after {clock.monotonic() - began:.0f} s")
         for _ in range(10):
             self._settle()
             if all(self.call_all("complete", size, self.seed)):
@@ -72,18 +88,26 @@ class GossipCluster:
 
     def _settle(self, *, spare_packets_per_s: float = 0) -> None:
         deadline = clock.monotonic() + SETTLE_S
-        most = 1.5 * IDLE_PACKETS_PER_S + spare_packets_per_s / self._size
-        while not 0.9 * IDLE_PACKETS_PER_S <= self.usage()[0] <= most:  # fewer: they lack CPU
+        while self._size:
+            spare = spare_packets_per_s * TIMING["probe_interval"] / self._size
+            packets, probes, _ = self.usage(TIMING["probe_interval"])
+            if packets <= probes * (IDLE_PACKETS_PER_PROBE + spare):
+                return
             if clock.monotonic() > deadline:
                 raise RuntimeError(f"{self._size} members do not settle: is the machine busy?")
 
-    def usage(self) -> tuple[float, float]:
-        """The packets that a member gets in the next second, and the share of a core it uses."""
+    def usage(self, seconds: float = 1) -> list[float]:
+        """For one member and second: packets received, probes sent, and CPU seconds."""
         before, began = self.call_all("usage"), clock.monotonic()
-        time.sleep(1)
+        time.sleep(seconds)
         after, member_s = self.call_all("usage"), (clock.monotonic() - began) * self._size
-        packets, cpu_s = (sum(x[at] for x in after) - sum(x[at] for x in before) for at in (0, 1))
-        return packets / member_s, cpu_s / member_s
+        return [
+            (sum(x[at] for x in after) - sum(x[at] for x in before)) / member_s for at in range(3)
+        ]
+
+
+def _report(progress: str) -> None:
+    print(f"gossip: {progress}", file=sys.stderr, flush=True)
 
 
 def convergence(
@@ -92,12 +116,13 @@ def convergence(
     """For each number of members: the time until the last one knows, over some rounds."""
     figures = {}
     with ExitStack() as stack:
-        cluster = GossipCluster(stack, processes)
+        cluster = GossipCluster(stack, processes, sizes)
         for size in sizes:
             cluster.grow(size - 1)
             title = f"gossip, {size:,} members"
-            figures[f"{title}: idle member, % of a core"] = 100 * cluster.usage()[1]
+            figures[f"{title}: idle member, % of a core"] = 100 * cluster.usage()[2]
             times = [_round(cluster, f"victim-{size}-{turn}") for turn in range(rounds)]
+            _report(f"{size} members: metadata and death, in s: {times}")
             for what, each in zip(("metadata", "a death"), zip(*times, strict=True), strict=True):
                 figures[f"{title}: all know {what}, p50, s"] = median(each)
                 figures[f"{title}: all know {what}, max, s"] = max(each)
@@ -121,7 +146,7 @@ def false_deaths(
 ) -> dict[str, float]:
     """Counts what all members report while nobody dies, and a busy loop runs for each core."""
     with ExitStack() as stack:
-        cluster = GossipCluster(stack, processes)
+        cluster = GossipCluster(stack, processes, [size])
         cluster.grow(size)
         with _full_load():
             counts = sum(map(Counter, cluster.call_all("count_events", seconds)), Counter[str]())

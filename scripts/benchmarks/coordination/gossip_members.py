@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Self
@@ -19,6 +20,8 @@ from coordq.fleet.gossip.keyring import read_keyring
 
 POLL_S = 0.02
 TIMEOUT_S = 120
+JOIN_THREADS = 3
+"""A seed takes 16 connections from one IP address at a time, and all processes share that."""
 METADATA = {"load": "0.00"}
 
 
@@ -69,34 +72,54 @@ class MemberHost:
 
     def __init__(self) -> None:
         self._nodes: list[GossipNode] = []
+        self._reserved: dict[str, GossipNode] = {}
+
+    def reserve(self, name: str, namespace: str = "bench") -> None:
+        """Starts a member that stays alone, and is not counted, until it is added."""
+        keys = read_keyring(None).keys
+        self._reserved[name] = GossipNode(
+            name, namespace=namespace, keys=keys, bind="127.0.0.1:0", metadata=METADATA
+        )
 
     def add(self, name: str, seed: str, namespace: str = "bench") -> str:
         """Starts a member and joins `seed`, unless that is empty; returns its address."""
-        keys = read_keyring(None).keys
-        node = GossipNode(
-            name, namespace=namespace, keys=keys, bind="127.0.0.1:0", metadata=METADATA
-        )
+        if name not in self._reserved:
+            self.reserve(name, namespace)
+        node = self._reserved.pop(name)
         self._nodes.append(node)
         if seed:
-            self.join(name, seed)
+            self.join([name], seed)
         return node.address
 
-    def join(self, name: str, seed: str) -> None:
-        """Lets a member join another."""
-        (node,) = (one for one in self._nodes if one.name == name)
-        if not any(node.join([seed]) for _ in range(10)):
-            raise RuntimeError(f"{name} cannot join {seed}: is the machine busy?")
+    def add_all(self, names: list[str], seed: str) -> None:
+        """Starts members, which join `seed`."""
+        for name in names:
+            self.add(name, "")
+        self.join(names, seed)
+
+    def join(self, names: list[str], seed: str) -> None:
+        """Lets those of the members that are in this process join another."""
+
+        def join_one(node: GossipNode) -> None:
+            deadline = clock.monotonic() + TIMEOUT_S
+            while node.address != seed and not node.join([seed]):
+                if clock.monotonic() > deadline:
+                    raise RuntimeError(f"{node.name} cannot join {seed}: is the machine busy?")
+                time.sleep(POLL_S)
+
+        with ThreadPoolExecutor(JOIN_THREADS) as pool:
+            list(pool.map(join_one, [one for one in self._nodes if one.name in names]))
 
     def complete(self, size: int, seed: str) -> bool:
         """Whether each member knows `size` members; those that do not ask the seed."""
-        behind = [node for node in self._nodes if len(node.members()) < size]
-        for node in behind:
-            node.join([seed])
+        behind = [node.name for node in self._nodes if len(node.members()) < size]
+        self.join(behind, seed)
         return not behind
 
-    def usage(self) -> tuple[int, float]:
-        """The packets received and the CPU seconds used so far."""
-        return sum(node.packets_received() for node in self._nodes), sum(os.times()[:2])
+    def usage(self) -> tuple[int, int, float]:
+        """The packets received, the probes sent and the CPU seconds used so far."""
+        packets = sum(node.packets_received() for node in self._nodes)
+        return packets, sum(node.probe_counts()[0] for node in self._nodes), sum(os.times()[:2])
 
     def set_load(self, load: str) -> float:
         """Changes the metadata of the first member; returns when."""
