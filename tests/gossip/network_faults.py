@@ -1,4 +1,4 @@
-"""A program for `test_faults_of_the_network`: `network_faults.py udp|split|long-split FOLDER`.
+"""A program for `test_faults_of_the_network`: `network_faults.py split|long-split FOLDER`.
 
 It runs in namespaces of its own, which end with it, as do all its processes. A supervisor is on
 side a and a worker on side b. Both reach Redis by a Unix socket, so faults hit gossip only.
@@ -68,6 +68,7 @@ def block_udp(folder: Path, name: str) -> None:
     assert by_name["gossip"]["grade"] == "ok", checks  # probes over TCP keep it alive
     assert by_name["gossip UDP"]["grade"] == "bad", checks
     assert name in by_name["gossip UDP"]["members"], checks
+    subprocess.run(["ip", "netns", "exec", "b", "nft", "delete table ip t"], check=True)
 
 
 def split(folder: Path, name: str, client: coordq.Client, lasts_s: float) -> None:
@@ -96,10 +97,9 @@ def main(fault: str, folder: Path) -> None:
     options = ("--gossip=0.0.0.0:0", "--gossip-advertise=198.18.0.2", "--heartbeat-interval=30s")
     CommandOnSide(folder, "b", "worker", str(file), *options).wait_for("serves:")
     (name,) = wait_until(lambda: workers_in_gossip(folder))
-    if fault == "udp":
+    if shutil.which("nft"):
         block_udp(folder, name)
-    else:
-        split(folder, name, client, LONG_SPLIT_S if fault == "long-split" else 0)
+    split(folder, name, client, LONG_SPLIT_S if fault == "long-split" else 0)
 
 
 if __name__ == "__main__":

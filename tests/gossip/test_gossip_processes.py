@@ -133,11 +133,9 @@ def test_a_fleet_has_one_member_for_each_worker_and_its_supervisor(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["udp", "split", *(["long-split"] if FULL else [])])
+@pytest.mark.parametrize("fault", ["split", *(["long-split"] if FULL else [])])
 def test_faults_of_the_network(tmp_path: Path, fault: str) -> None:
     """Doctor finds blocked UDP; a split of gossip alone heals, and costs no claim."""
-    if fault == "udp" and shutil.which("nft") is None:
-        pytest.skip("nft is not on PATH: install nftables")
     done = subprocess.run(
         [sys.executable, Path(__file__).with_name("network_faults.py"), fault, tmp_path],
         env={**os.environ, "PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'scripts'}"},
@@ -149,6 +147,8 @@ def test_faults_of_the_network(tmp_path: Path, fault: str) -> None:
         pytest.skip(done.stderr)
 
     assert done.returncode == 0, done.stdout + done.stderr
+    if shutil.which("nft") is None:
+        pytest.skip("blocked UDP was not tested: install nftables")
 
 
 def test_the_benchmarks_run() -> None:
