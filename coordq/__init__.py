@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from coordq.client.async_api.coordination.consensus_log import (
         AsyncConsensusLog as AsyncConsensusLog,
     )
+    from coordq.client.async_api.coordination.gossip import (
+        connect_gossip_async as connect_gossip_async,
+    )
     from coordq.client.async_api.coordination.leader_term import AsyncLeaderTerm as AsyncLeaderTerm
     from coordq.client.async_api.delivery import AsyncDelivery as AsyncDelivery
     from coordq.client.async_api.flows import AsyncFlowHandle as AsyncFlowHandle
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
     from coordq.client.sync_api.coordination.consensus import ConsensusGroup as ConsensusGroup
     from coordq.client.sync_api.coordination.consensus import connect_consensus as connect_consensus
     from coordq.client.sync_api.coordination.consensus_log import ConsensusLog as ConsensusLog
+    from coordq.client.sync_api.coordination.gossip import connect_gossip as connect_gossip
     from coordq.client.sync_api.coordination.leader_term import LeaderTerm as LeaderTerm
     from coordq.client.sync_api.delivery import Delivery as Delivery
     from coordq.client.sync_api.flows import FlowHandle as FlowHandle
@@ -150,6 +154,8 @@ _MODULE_OF = {
     "RegistryEntry": "coordq.consensus.registry",
     "connect_consensus": "coordq.client.sync_api.coordination.consensus",
     "connect_consensus_async": "coordq.client.async_api.coordination.consensus",
+    "connect_gossip": "coordq.client.sync_api.coordination.gossip",
+    "connect_gossip_async": "coordq.client.async_api.coordination.gossip",
     "new_id": "coordq.ids",
     "synthesize": "coordq.work.flow.synthesis",
 }

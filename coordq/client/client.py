@@ -26,7 +26,7 @@ def connect(
     consensus: the store of `client.consensus`, etcd://a,b,c or quorum://a,b,c; it is contacted on
         first use. Default: COORDQ_CONSENSUS, or none.
     gossip: members through which `client.gossip` joins, as HOST:PORT,HOST:PORT. Default:
-        COORDQ_GOSSIP, or those that Redis knows.
+        COORDQ_GOSSIP, or those that Redis knows. While Redis is down, use `connect_gossip`.
 
     Raises InvalidURL, RedisUnreachable, RedisAccessDenied, ServerTooOld, EvictionEnabled,
     SchemaMismatch.

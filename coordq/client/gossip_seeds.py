@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
+from typing import Final
 
 from coordq.client.operations.operation import Operation, RedisCommand, chunks
+from coordq.client.operations.run_operation import run_operation
 from coordq.engine import keys
 from coordq.engine.gossip.addresses import parse_seeds
+from coordq.engine.redis_url import RedisURL
+from coordq.engine.sync_engine import open_engine
 from coordq.json_fields import read_json
 from coordq.stored_data import READ_ERRORS
+
+REDIS_TIMEOUT_S: Final = 2.0
 
 
 def find_seeds(namespace: str, *, limit: int = 1000) -> Operation[dict[str, str]]:
@@ -22,3 +28,10 @@ def find_seeds(namespace: str, *, limit: int = 1000) -> Operation[dict[str, str]
                 with suppress(*READ_ERRORS):
                     (found[name],) = parse_seeds(read_json(info or b"{}")["gossip"])
     return found
+
+
+def read_seeds(redis: RedisURL) -> list[str]:
+    """The addresses, through a connection of its own, for any thread. Raises as `connect` does."""
+    url, namespace = redis.with_shards, redis.namespace
+    with closing(open_engine(url, namespace=namespace, redis_timeout_s=REDIS_TIMEOUT_S)) as engine:
+        return list(run_operation(engine, find_seeds(namespace)).values())

@@ -15,7 +15,7 @@ from coordq.background_tasks import BackgroundTasks
 from coordq.client.gossip_seeds import find_seeds
 from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.gossip.addresses import WILDCARDS, parse_seeds
+from coordq.engine.gossip.addresses import LOOPBACK, WILDCARDS, parse_seeds
 from coordq.engine.gossip.gossip_node import GossipSubscription
 from coordq.engine.gossip.values import GossipEvent
 from coordq.errors import CoordqError, InvalidOption
@@ -93,7 +93,7 @@ class ProcessGossip:
         )
         address = member.node.address
         _log.info("gossips at %s", address)
-        if bind.startswith(WILDCARDS) and not advertise and address.startswith(("127.", "[::1]")):
+        if bind.startswith(WILDCARDS) and not advertise and address.startswith(LOOPBACK):
             _log.warning("other machines cannot reach %s: give --gossip-advertise HOST", address)
         return member
 
@@ -134,10 +134,13 @@ async def _publish(member: LocalMember, read_status: Callable[[], GossipStatus])
         if status.load is not None and clock.monotonic() >= load_due:
             load = f"{status.load:.2f}"
             load_due = clock.monotonic() + max(1, len(member.members()) / LOAD_UPDATES_PER_S)
+        capabilities = _fitting(status.capabilities)
+        if capabilities.endswith(",...") and capabilities != sent.get("capabilities"):
+            _log.warning("too many capabilities: gossip finds this worker only by %s", capabilities)
         metadata = {
             "redis": "unreachable" if status.cut_off else None,
             "load": load,
-            "capabilities": _fitting(status.capabilities) or None,
+            "capabilities": capabilities or None,
         }
         if metadata != sent:
             await asyncio.to_thread(member.update_metadata, metadata)

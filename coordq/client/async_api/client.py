@@ -119,7 +119,7 @@ class AsyncClient(AsyncAPIBase):
         if "_gossip" not in vars(self):
             from coordq.client.async_api.coordination.gossip import AsyncGossipAPI
 
-            vars(self).setdefault("_gossip", AsyncGossipAPI(self._engine, self.gossip_seeds))
+            vars(self).setdefault("_gossip", AsyncGossipAPI(self.engine.address, self.gossip_seeds))
         return self._gossip
 
     async def stats(self) -> NamespaceStats:

@@ -120,7 +120,7 @@ class Client(APIBase):
         if "_gossip" not in vars(self):
             from coordq.client.sync_api.coordination.gossip import GossipAPI
 
-            vars(self).setdefault("_gossip", GossipAPI(self._engine, self.gossip_seeds))
+            vars(self).setdefault("_gossip", GossipAPI(self.engine.address, self.gossip_seeds))
         return self._gossip
 
     def stats(self) -> NamespaceStats:

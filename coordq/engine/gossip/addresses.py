@@ -11,6 +11,7 @@ from coordq.errors import InvalidOption
 DEFAULT_PORT: Final = 7946
 PORT_MAX: Final = 65_535
 WILDCARDS: Final = ("0.0.0.0", "[::]")  # noqa: S104 - only compared
+LOOPBACK: Final = ("127.", "[::1]")
 _ADDRESS: Final = re.compile(
     r"(\[[0-9a-fA-F:.]+\]|[\w.-]{1,253})(?::(\d{1,5})(?:-(\d{1,5}))?)?", re.ASCII
 )

@@ -239,10 +239,12 @@ def _start(bind: str, advertise: str, **fields: Any) -> Any:
     shown_host, shown_port = parse_member_address(advertise) if advertise else ("", None)
     if advertise and ports[0] == 0:  # the advertised address must be known before it binds
         ports = random.sample(_DYNAMIC_PORTS, 50)
+    ip = _ip_of(host)
+    shown_ip = _ip_of(shown_host, prefer_ipv6=":" in ip) if advertise else ""
     for port in ports:
-        shown = f"{_ip_of(shown_host)}:{shown_port or port}" if advertise else None
+        shown = f"{shown_ip}:{shown_port or port}" if advertise else None
         try:
-            config = kinship.Config.lan(bind=f"{_ip_of(host)}:{port}", advertise=shown, **fields)
+            config = kinship.Config.lan(bind=f"{ip}:{port}", advertise=shown, **fields)
             return kinship.blocking.Cluster(config).start()
         except (OSError, kinship.ConfigError) as error:
             if "in use" not in str(error):  # kinship sets no errno
@@ -257,10 +259,10 @@ def _start(bind: str, advertise: str, **fields: Any) -> Any:
     )
 
 
-def _ip_of(host: str) -> str:
+def _ip_of(host: str, *, prefer_ipv6: bool = False) -> str:
     if not (found := resolve_host(host)):
         raise InvalidOption(
             f"The gossip host {host!r} is unknown: correct it, or give an IP address.",
             option="gossip",
         )
-    return found[0]
+    return found[-1 if prefer_ipv6 else 0]

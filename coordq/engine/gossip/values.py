@@ -55,8 +55,9 @@ class GossipMember(JSONFields):
 
     @property
     def capabilities(self) -> tuple[str, ...]:
-        """The capabilities of its agents."""
-        return tuple(filter(None, self.metadata.get("capabilities", "").split(",")))
+        """The capabilities of its agents, as far as they fit into 256 bytes."""
+        names = self.metadata.get("capabilities", "").split(",")
+        return tuple(name for name in names if name not in {"", "..."})
 
     @property
     def cut_off(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from coordq.errors import ClientClosed, InvalidOption
@@ -16,8 +16,8 @@ RESERVED_METADATA: Final = ("kind", "redis")
 class ClientMember:
     """Holds at most one member for each process. Calls block; threads may share it."""
 
-    def __init__(self, namespace: str) -> None:
-        self._namespace = namespace
+    def __init__(self, join: Callable[[], LocalMember]) -> None:
+        self._join = join
         self._closed = False
         self._members: dict[int, LocalMember] = {}
         self._locks: dict[int, threading.Lock] = {}
@@ -28,13 +28,13 @@ class ClientMember:
         """The member of this process, if it has joined."""
         return self._members.get(os.getpid())
 
-    def join(self, seeds: Sequence[str]) -> LocalMember:
+    def join(self) -> LocalMember:
         """Joins, unless another thread has. Raises GossipUnreachable and InvalidSetting."""
         with self._locks.setdefault(os.getpid(), threading.Lock()):
             if self._closed:
                 raise ClientClosed("This client is closed. Connect again.")
             if self.joined is None:
-                self._members[os.getpid()] = LocalMember.join_as_client(self._namespace, seeds)
+                self._members[os.getpid()] = self._join()
             return self._members[os.getpid()]
 
     def close(self) -> None:

@@ -16,11 +16,12 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass
+from itertools import pairwise
 from typing import Final, Self
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.engine.gossip.addresses import local_host_towards, resolve_seed
+from coordq.engine.gossip.addresses import LOOPBACK, local_host_towards, resolve_seed
 from coordq.engine.gossip.gossip_node import GossipNode, GossipSubscription, kinship_version
 from coordq.engine.gossip.values import (
     BROADCAST_BYTES_MAX,
@@ -28,7 +29,7 @@ from coordq.engine.gossip.values import (
     GossipEvent,
     GossipMember,
 )
-from coordq.errors import GossipUnreachable, InvalidMessage, PayloadTooLarge
+from coordq.errors import CoordqError, GossipUnreachable, InvalidMessage, PayloadTooLarge
 from coordq.fleet.gossip.keyring import key_file, read_keyring
 from coordq.json_fields import read_json
 from coordq.stored_data import READ_ERRORS
@@ -37,7 +38,10 @@ from coordq.wording import join_names
 KEY_FILE_S: Final = 0.5
 REJOIN_S: Final = 5.0
 JOIN_AT_ONCE: Final = 3
-SEEDS_TRIED_MAX: Final = 12
+REJOINING_MAX: Final = 16
+"""About so many members of a group try in one round, as in Serf: a join carries all members."""
+SEED_ROUNDS: Final = (0, 1, 8, 32, 128)
+"""A client tries its first seed, then ever more at once."""
 SPREAD_S: Final = 1.0
 """About how long news takes to reach all members."""
 PASSED_ON_PER_S: Final = 200
@@ -47,6 +51,8 @@ GONE_MAX: Final = 1000
 GONE_S: Final = 3600.0
 """How long a worker or supervisor that is dead or has left is remembered."""
 _QUERY: Final = b"report?"
+
+FindSeeds = Callable[[], Sequence[str]]
 
 _log = logging.getLogger("coordq.gossip")
 
@@ -82,6 +88,7 @@ class LocalMember:
         self._pid = os.getpid()
         self._metadata = dict(metadata)
         self._seeds: tuple[str, ...] = ()
+        self._find_seeds: FindSeeds | None = None
         self._gone: dict[str, tuple[float, GossipMember]] = {}
         self._reports: dict[str, MemberReport] | None = None
         self._may_broadcast_at = clock.monotonic() + SPREAD_S
@@ -96,29 +103,52 @@ class LocalMember:
         atexit.register(self.close)
 
     @classmethod
-    def join_as_client(cls, namespace: str, seeds: Sequence[str]) -> Self:
-        """Joins on a free port of the interface that leads to a seed. Raises GossipUnreachable."""
+    def join_as_client(
+        cls, namespace: str, seeds: Sequence[str], find_seeds: FindSeeds | None = None
+    ) -> Self:
+        """Joins on a free port of the interface that leads to the others.
+
+        find_seeds: without seeds it is asked now, and again whenever only clients are left.
+        Raises GossipUnreachable.
+        """
+        find_seeds = None if seeds else find_seeds
+        seeds = find_seeds() if find_seeds else seeds
         if not seeds:
             raise GossipUnreachable(
                 f"No worker or supervisor of namespace {namespace!r} gossips. Start them with "
                 "--gossip HOST:PORT, or name members in COORDQ_GOSSIP."
             )
-        addresses = [one for seed in seeds for one in resolve_seed(seed)][:SEEDS_TRIED_MAX]
-        for address in addresses:
-            if (host := local_host_towards(address)) is None:
-                continue
-            name = f"client.{os.getpid()}-{secrets.token_hex(4)}"
-            member = cls(name, namespace=namespace, bind=f"{host}:0", metadata={"kind": "client"})
-            if member.node.join([address]):
-                busy_s = len(member.members()) / PASSED_ON_PER_S
-                member._may_broadcast_at = clock.monotonic() + SPREAD_S + busy_s
-                member._seeds = tuple(seeds)
-                return member
-            member.close()
-        raise GossipUnreachable(
-            f"No gossip member answers at {join_names(list(seeds))}. Check that they run, that TCP "
-            f"gets through, and that they have the same key and the namespace {namespace!r}."
-        )
+        member = cls._join_any(namespace, [one for seed in seeds for one in resolve_seed(seed)])
+        if member is not None and member.node.address.startswith(LOOPBACK):
+            far = [one.address for one in member.members() if not one.address.startswith(LOOPBACK)]
+            if far:  # from loopback it would reach no other machine, and accuse their members
+                member.close()
+                member, seeds = cls._join_any(namespace, far), far
+        if member is None:
+            raise GossipUnreachable(
+                f"No gossip member answers at {join_names(list(seeds))}. Check that they run, that "
+                f"TCP gets through, and that they have this key and the namespace {namespace!r}."
+            )
+        member._on_joined(seeds, find_seeds)  # noqa: SLF001 - it is of this class
+        return member
+
+    def _on_joined(self, seeds: Sequence[str], find_seeds: FindSeeds | None) -> None:
+        busy_s = len(self.members()) / PASSED_ON_PER_S
+        self._may_broadcast_at = clock.monotonic() + SPREAD_S + busy_s
+        self._seeds, self._find_seeds = tuple(seeds), find_seeds
+
+    @classmethod
+    def _join_any(cls, namespace: str, addresses: Sequence[str]) -> Self | None:
+        for first, end in pairwise(SEED_ROUNDS):
+            hosts = {address: local_host_towards(address) for address in addresses[first:end]}
+            for host in dict.fromkeys(filter(None, hosts.values())):
+                name, bind = f"client.{os.getpid()}-{secrets.token_hex(4)}", f"{host}:0"
+                member = cls(name, namespace=namespace, bind=bind, metadata={"kind": "client"})
+                member.node.join([address for address in hosts if hosts[address] == host])
+                if len(member.members()) > 1:  # also if it timed out waiting for another seed
+                    return member
+                member.close()
+        return None
 
     def set_seeds(self, seeds: Iterable[str]) -> None:
         """Sets the addresses that it joins, in the background, while they are no live members."""
@@ -158,14 +188,18 @@ class LocalMember:
     ) -> tuple[dict[str, MemberReport], list[GossipMember]]:
         """Asks each live member by UDP until its report is accepted; one query runs at a time.
 
-        Returns the reports by name, and the members without an accepted one.
+        Returns the reports by name, and the members without an accepted one. Workers and
+        supervisors that it saw die are among these: they may only be cut off.
         """
         deadline = clock.monotonic() + timeout_s
         reports: dict[str, MemberReport] = {}
         self._reports = reports
+        missing: list[GossipMember] = []
         while True:
             done = {self.node.name, *(name for name, one in reports.copy().items() if accept(one))}
-            missing = [one for one in self.members() if one.name not in done]
+            known = {one.name: one for one in missing if one.kind != "client"}  # it may just die
+            known |= {one.name: one for one in self.members(gone=True)}
+            missing = [x for x in known.values() if x.name not in done and x.state != "left"]
             if not missing or clock.monotonic() >= deadline:
                 self._reports = None
                 return reports.copy(), missing
@@ -237,6 +271,11 @@ class LocalMember:
         self._new_seeds.clear()
         members = self.members(gone=True)
         live = {one.address for one in members if one.live}
+        if random.random() * len(live) > REJOINING_MAX:
+            return
+        if self._find_seeds and all(one.kind == "client" for one in members if one.live):
+            with suppress(CoordqError):  # without Redis the last seeds stay
+                self._seeds = tuple(self._find_seeds())
         seeds = list({one for seed in self._seeds for one in resolve_seed(seed)} - live)
         dead = list({one.address for one in members if one.state == "dead"} - live - set(seeds))
         chosen = random.sample(seeds, min(len(seeds), JOIN_AT_ONCE))

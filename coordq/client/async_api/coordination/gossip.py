@@ -4,35 +4,36 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator
-from typing import Final
+from typing import Final, Self
 
 from coordq import clock, settings
 from coordq.client import arguments
-from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.concurrency import run_in_thread, sleep
-from coordq.client.gossip_seeds import find_seeds
-from coordq.engine.async_engine import AsyncEngine
+from coordq.client.gossip_seeds import read_seeds
 from coordq.engine.gossip.addresses import parse_seeds
 from coordq.engine.gossip.gossip_node import GossipSubscription
 from coordq.engine.gossip.values import GossipEvent, GossipMember
+from coordq.engine.redis_url import RedisURL, parse
 from coordq.fleet.gossip.client_member import ClientMember, check_metadata
 from coordq.fleet.gossip.local_member import LocalMember, encode_broadcast
 
 POLL_S: Final = 0.05
 
 
-class AsyncGossipAPI(AsyncAPIBase):
+class AsyncGossipAPI:
     """The client as a gossip member: it joins with its first call, and leaves when it is closed.
 
-    The seeds are `connect(gossip=)`, else COORDQ_GOSSIP; without both the first call asks Redis for
-    them. Nothing else needs Redis. All methods raise GossipUnreachable if no seed answers, and
-    InvalidSetting without a key or without the extra `gossip`.
+    The seeds are `connect(gossip=)`, else COORDQ_GOSSIP. Without both it asks Redis for them: in
+    the first call, and in the background once all workers and supervisors are gone. Nothing else
+    needs Redis. All methods raise GossipUnreachable if no seed answers, and InvalidSetting without
+    a key or without the extra `gossip`.
     """
 
-    def __init__(self, engine: AsyncEngine, seeds: str | None = None) -> None:
-        super().__init__(engine)
-        self._seeds = parse_seeds(settings.get("GOSSIP", "") if seeds is None else seeds)
-        self._member = ClientMember(self._namespace)
+    def __init__(self, redis: RedisURL, seeds: str | None = None) -> None:
+        given = parse_seeds(settings.get("GOSSIP", "") if seeds is None else seeds)
+        self._member = ClientMember(
+            lambda: LocalMember.join_as_client(redis.namespace, given, lambda: read_seeds(redis))
+        )
 
     async def join(self) -> str:
         """Joins now, if it has not yet, and returns the name of this client's member."""
@@ -83,11 +84,14 @@ class AsyncGossipAPI(AsyncAPIBase):
         """Leaves. Closing the client does that."""
         await run_in_thread(self._member.close)
 
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     async def _joined(self) -> LocalMember:
-        if (member := self._member.joined) is not None:
-            return member
-        seeds = self._seeds or tuple((await self._run(find_seeds(self._namespace))).values())
-        return await run_in_thread(lambda: self._member.join(seeds))
+        return self._member.joined or await run_in_thread(self._member.join)
 
     async def _read(
         self, subscription: GossipSubscription | None, timeout_s: float
@@ -100,3 +104,16 @@ class AsyncGossipAPI(AsyncAPIBase):
             if clock.monotonic() >= deadline:
                 return
             await sleep(POLL_S)
+
+
+def connect_gossip_async(
+    seeds: str | None = None, *, namespace: str | None = None
+) -> AsyncGossipAPI:
+    """Returns what `client.gossip` is, also while Redis is down. It joins on first use.
+
+    seeds: HOST:PORT,HOST:PORT. Default: COORDQ_GOSSIP, or those that the Redis of COORDQ_URL knows.
+    namespace: default: `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main", as for `connect`.
+
+    Raises InvalidOption, InvalidName, InvalidURL.
+    """
+    return AsyncGossipAPI(parse(namespace=namespace), seeds)

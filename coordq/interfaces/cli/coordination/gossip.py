@@ -116,21 +116,19 @@ def gossip_rotate_key(cli: GlobalOptions, *, timeout: float, seeds: str) -> None
     own = _join(cli, seeds)
     rotate_key(own, timeout_s=timeout, on_step=print_step)
     key_id = own.node.key_ids()[0]
-    cli.print({"key_id": key_id}, f"all members use only the new key, whose id is {key_id}")
+    cli.print({"key_id": key_id}, f"all live members use only the new key, whose id is {key_id}")
 
 
 def _join(cli: GlobalOptions, given: str) -> LocalMember:
     """Joins until the command ends. With seeds it does not connect to Redis."""
-    from coordq.client.gossip_seeds import find_seeds
-    from coordq.client.operations.run_operation import run_operation
+    from coordq.client.gossip_seeds import read_seeds
     from coordq.engine.gossip.addresses import parse_seeds
     from coordq.engine.redis_url import parse
     from coordq.fleet.gossip.local_member import LocalMember
 
-    namespace = parse(cli.url, namespace=cli.namespace).namespace
+    redis = parse(cli.url, namespace=cli.namespace)
     seeds = parse_seeds(given or settings.get("GOSSIP", ""))
-    seeds = seeds or tuple(run_operation(cli.client.engine, find_seeds(namespace)).values())
-    member = LocalMember.join_as_client(namespace, seeds)
+    member = LocalMember.join_as_client(redis.namespace, seeds, lambda: read_seeds(redis))
     click.get_current_context().call_on_close(member.close)
     return member
 
