@@ -379,7 +379,7 @@ class StaleEpoch(Refused):
 
 
 class WrongConsensusStore(Refused):
-    """The fleet uses a consensus store, and the caller none or another. Give it. Facts: url."""
+    """The caller does not use the fleet's consensus store. Set COORDQ_CONSENSUS. Facts: url."""
 
 
 class NotReplicated(CoordqError):

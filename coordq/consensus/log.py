@@ -45,9 +45,9 @@ class LogBounds(NamedTuple):
     trimmed_index: int = 0
     """Entries up to this one can no longer be read."""
     freed_slots: int = 0
-    """So many slots are certainly emptied; an interrupted trim goes on from here."""
+    """The number of slots that are certainly emptied; an interrupted trim goes on from here."""
     filled_slots: int = 0
-    """At least so many slots were filled; a new client looks for the end from here."""
+    """At least this many slots were filled; a new client looks for the end from here."""
 
     def merge(self, other: LogBounds) -> LogBounds:
         """Returns the larger of each number."""

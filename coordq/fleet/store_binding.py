@@ -16,9 +16,9 @@ from coordq.fleet.election import LeaderCandidate
 from coordq.fleet.read_only import TTL_MS
 
 MAJORITY_VALID_MS: Final = 2000
-"""For so long nobody asks the voters again, after a process that does not lead has reached them."""
+"""How long the report of a majority counts, if it is from a process that does not lead."""
 GRACE_MS: Final = 3000
-"""For so long a shard stays writable without a majority: more than an election of etcd takes."""
+"""How long a shard stays writable without a majority: more than an election of etcd takes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ def report_majority(shard: int, store_id: str, *, reached: bool, by: str) -> Cal
 
 
 def unbind(shard: int) -> Call[bool]:
-    """Returns a shard to lease mode; true when it was bound. Raises Refused while one leads."""
+    """Returns a shard to lease mode; true when it was bound. Raises Refused with a leader."""
 
     def read(reply: Any) -> bool:
         changed, leader = reply

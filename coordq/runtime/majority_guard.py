@@ -5,7 +5,7 @@ does this. They ask the voters only when nobody has lately reported a majority, 
 reports one all the time. One process that reaches the voters outweighs all that do not.
 
 They also ask when the leader names other voters, so that they know these before the old ones are
-gone. Addresses come from the voters only: who can write to Redis must not get the store's password.
+gone. Addresses come from the voters only, or a forged one in Redis would get the store's password.
 """
 
 from __future__ import annotations

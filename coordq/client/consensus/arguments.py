@@ -17,7 +17,7 @@ from coordq.work.options import to_seconds
 LEASE_MIN_S: Final = 0.1
 LEASE_MAX_S: Final = 3600.0
 NUMBER_MAX: Final = 2**52
-"""Of versions, indexes and floors: what follows them is still exact in Lua and JavaScript."""
+"""The largest version, index or epoch floor; later ones stay exact in Lua and JavaScript."""
 _KEY: Final = re.compile(r"[A-Za-z0-9_./:@=-]{1,200}\Z")
 
 

@@ -17,7 +17,7 @@ from coordq.errors import ClientClosed, NoConsensusStore
 
 T = TypeVar("T")
 REMEMBERED_NAMES: Final = 4096
-"""Of logs, and of elections. A forgotten one costs a search, or a longer wait."""
+"""How many logs, and elections, are cached. A dropped one costs a search, or a longer wait."""
 
 
 class ScopeAddress(NamedTuple):

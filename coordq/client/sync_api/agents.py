@@ -64,7 +64,7 @@ class AgentsAPI(APIBase):
     def heartbeat(self, name: str, *, load: float | None = None) -> float:
         """Keeps an agent outside of workers online. Returns for how many seconds.
 
-        Raises AgentNotFound, Refused for an agent that workers host; with `forget` NotReplicated.
+        Raises AgentNotFound, and Refused for an agent that workers host.
         """
         return self._run(agents.heartbeat(name, load))
 
@@ -99,7 +99,7 @@ class AgentsAPI(APIBase):
         """Marks an agent outside of workers as offline. Returns whether that changed anything.
 
         forget: deletes it from the registry; possible for any agent that no worker hosts now.
-        Raises AgentNotFound, and Refused for an agent that workers host.
+        Raises AgentNotFound, Refused for an agent that workers host; with `forget` NotReplicated.
         """
         return self._run(agents.unregister(self._store, name, forget=forget))
 

@@ -64,8 +64,8 @@ def choose_judges(
     """Returns 3 * faults + 1 names, in the order in which they are to be the primary.
 
     Judges that seldom miss, forge or equivocate are preferred; equal ones take turns by the hash of
-    `request_id`. One request in 16 chooses without the records, so that a judge can mend its
-    record. Failed proposals only move a judge back in the order, and dissent counts for nothing.
+    `request_id`. One request in 16 chooses without the records, so that a judge can improve its
+    record. Failed proposals only move a judge back in the order, and dissent is ignored.
 
     faults: at least that of the list, which is the default. Raises InvalidOption and TooFewJudges.
     """

@@ -19,7 +19,6 @@ _VIEW_MAX: Final = 2**30
 _MAGIC: Final = b"cqv1"
 _HEADER: Final = struct.Struct(">4s32sB")  # magic, decision id, number of votes in the proof
 _VOTE: Final = struct.Struct(">BBI32si64s")
-MESSAGE_BYTES_MAX: Final = _HEADER.size + (1 + 2 * JUDGES_MAX) * _VOTE.size + VALUE_BYTES_MAX
 
 
 class Phase(IntEnum):

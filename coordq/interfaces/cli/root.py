@@ -88,7 +88,7 @@ SECTIONS: Final[Sections] = {
         "verdicts": CommandSpec(
             "coordination.verdicts", "Show verdicts, records of judges, and evidence."
         ),
-        "acl": CommandSpec("coordination.acl", "Print Redis users with few rights."),
+        "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
     },
     "Tools": {
         "init": CommandSpec("system.init_completion_version", "Create a project with workers."),

@@ -38,7 +38,7 @@ execution_options = option_group(
         choices=("equal", "judge"),
     ),
     option("--faults N", "How many judges may lie. Default: as their list says.", type=int),
-    option("--quorum-group NAME", "The list of judges. Default: the one named default."),
+    option("--quorum-group NAME", "The group of judges. Default: the one named default."),
     option("--quorum-timeout", "Time limit of the judges. Default: 10m.", type=DURATION),
     option("--view-timeout", "Time until the next judge answers. Default: 30s.", type=DURATION),
 )

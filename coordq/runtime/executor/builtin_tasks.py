@@ -54,7 +54,7 @@ def builtin() -> Agent:
 
         return run_synthesis(args)
 
-    # Asking again until the judges agree would bend the verdict.
+    # Asking again until the judges agree would bias the verdict.
     @agent.task(name=VERDICT, no_retry_on=(NoAgreement, InvalidOption, PayloadTooLarge))
     async def verdict(ctx: Context, **args: Any) -> dict[str, Any]:
         """Ask judges, and return their verdict as JSON. See runtime/verdicts."""

@@ -87,7 +87,7 @@ async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[A
         known = JudgeList.decode(journal.judge_list) if journal.judge_list else found
         older, latest = sorted((known, found), key=lambda one: one.version)
         latest.check_follows(older)
-        # not greeted, which would run a script
+        # without engine/hello: a judge may run no scripts
         engine = AsyncEngine(settings.address, redis_timeout_s=REDIS_TIMEOUT_S, name="coordq:judge")
         streams = JudgeStreams(await stack.enter_async_context(engine), settings.group)
         handlers = JudgeHandlers(agents, settings.concurrency)

@@ -40,7 +40,7 @@ class BatchSender:
             try:
                 await self._streams.append(self._sender, batch)
             except CoordqError as error:
-                _log.warning("messages for verdicts were not sent, and will be again: %s", error)
+                _log.warning("messages for verdicts were not sent; trying again: %s", error)
                 await asyncio.sleep(RETRY_S)
 
 

@@ -38,7 +38,7 @@ class Quorum:
     """Without a decision by then, the task fails with NoAgreement."""
     view_timeout: float = 30
     """With agree="judge": the time for the first answer and its judging, before the next judge
-    proposes one. In both forms: how long after the decision a vote counts as late, not missed."""
+    proposes one. In both modes: how long after the decision a vote counts as late, not missed."""
     grace: float = 0
     """How long a decided verdict waits for the other judges, so that it has their dissent."""
 

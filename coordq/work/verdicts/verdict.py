@@ -48,7 +48,7 @@ class Verdict(JSONFields):
     view: int
     """How many primaries failed before; always 0 for equal answers."""
     judges: tuple[JudgeInfo, ...]
-    """All who were asked, with role, owner and model."""
+    """The judges that were asked, with role, owner and model."""
     signers: tuple[str, ...]
     dissent: tuple[DissentView, ...]
     """As the collecting worker reports it."""

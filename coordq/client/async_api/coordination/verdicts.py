@@ -34,7 +34,7 @@ LIST_VALID_S: Final = 1.0
 
 
 class AsyncVerdictsAPI(AsyncAPIBase):
-    """What became of tasks with `quorum=`. All methods raise the errors of `client.judges.list`."""
+    """The results of tasks with `quorum=`. All methods raise the errors of `client.judges.list`."""
 
     def __init__(self, engine: AsyncEngine, judges: AsyncJudgesAPI) -> None:
         super().__init__(engine)
@@ -74,6 +74,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
     ) -> Verdict:
         """Checks that a verdict in JSON, as a flow step or a spawned task gives it, answers a call.
 
+        task, args: the name and the arguments that the verdict must be for.
         quorum: what was asked for; by default `Quorum()`.
         task_id: without it, an earlier verdict on the same call is accepted too.
 

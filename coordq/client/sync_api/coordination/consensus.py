@@ -53,7 +53,7 @@ class ConsensusGroup:
     def group(self, name: str, *, consensus: str | None = None) -> ConsensusGroup:
         """Returns a group within this one, with its own elections, keys and logs.
 
-        consensus: the address of its own voters; all its users must give it. Default: ours.
+        consensus: the URL of its own store, which all its users must give. Default: this group's.
         """
         url = self._address.url if consensus is None else configured_url(consensus)
         prefix = f"{self._address.prefix}group/{check_name('group', name)}/"
@@ -127,6 +127,7 @@ class ConsensusGroup:
     def set(self, key: str, value: Any, *, if_version: int | None = None) -> RegistryEntry:
         """Writes a JSON value of at most 1,000,000 bytes, and returns it with its new version.
 
+        key: 1 to 200 of letters, digits and `_./:@=-`. Raises InvalidName for another.
         if_version: raises Conflict unless the key has this version; 0: unless it is missing.
 
         Raises InvalidValue for what would not read back as it is, PayloadTooLarge.
@@ -200,22 +201,27 @@ class ConsensusGroup:
         timeout_s = min(arguments.request_seconds(timeout), self._address.timeout_s)
         return self._on_store(lambda store: store.status(timeout_s=timeout_s))
 
-    def members(self) -> tuple[VoterStatus, ...]:
-        """Returns the voters; it needs no majority."""
-        return (self.status()).voters
+    def members(self, *, timeout: float | timedelta = 3.0) -> tuple[VoterStatus, ...]:
+        """Returns the voters, and their states after `timeout` seconds at most, as `status`."""
+        return (self.status(timeout=timeout)).voters
 
     def add_voter(self, address: str, *, timeout: float | timedelta = 120.0) -> None:
         """Adds the voter at HOST:PORT, which catches up before it votes. Safe to repeat.
 
-        timeout: seconds, as for the other changes. On `quorum://` they start anew whenever
-        registers were copied, so a store of any size can be changed.
+        timeout: in seconds. On `quorum://` it counts from the last progress of the copy.
+        Raises InvalidURL, InvalidOption, and Refused if the store cannot make the change now.
+        After OutcomeUnknown, repeat the call to finish the change.
         """
         _check_addresses(address)
         timeout_s = arguments.request_seconds(timeout)
         self._on_store(lambda store: store.add_voter(address, timeout_s=timeout_s))
 
     def replace_voter(self, old: str, new: str, *, timeout: float | timedelta = 120.0) -> None:
-        """Replaces a voter by one that catches up before it votes. Safe to repeat."""
+        """Replaces a voter by one that catches up before it votes. Safe to repeat.
+
+        old, new: HOST:PORT. On `quorum://` they may be the same, for a voter that lost its data.
+        Timeout and errors are those of `add_voter`, and NotFound if `old` is not a voter.
+        """
         _check_addresses(old, new)
         timeout_s = arguments.request_seconds(timeout)
         self._on_store(lambda store: store.replace_voter(old, new, timeout_s=timeout_s))
@@ -223,6 +229,7 @@ class ConsensusGroup:
     def remove_voters(self, *addresses: str, timeout: float | timedelta = 120.0) -> None:
         """Removes voters by a decision of the present majority. Safe to repeat.
 
+        Each address is HOST:PORT. Timeout and errors are those of `add_voter`.
         Raises NotFound for an address that is neither a voter nor in the store's URL.
         """
         _check_addresses(*addresses)
@@ -261,7 +268,7 @@ class ConsensusAPI(ConsensusGroup):
 def connect_consensus(
     url: str | None = None, *, namespace: str | None = None, timeout: float | timedelta = 10.0
 ) -> ConsensusAPI:
-    """Returns what `client.consensus` is, without the queue's Redis. It connects on first use.
+    """Returns the API of `client.consensus` without the queue's Redis. It connects on first use.
 
     url: etcd://a,b,c or quorum://a,b,c. Default: COORDQ_CONSENSUS.
     namespace: default: `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main", as for `connect`.

@@ -130,6 +130,9 @@ class JudgesAPI:
     ) -> JudgeList:
         """Adds a judge. Raises InvalidJudgeList if its name, public key or owner is taken.
 
+        public_key: the 64 hexadecimal digits that `create_key` returned to the judge's owner.
+        owner: the person or organization that controls that key.
+        role, model: shown with each verdict, which warns if all its judges have the same.
         proof_of_work: from `JudgeList.find_proof_of_work`, if the list has `work_bits`.
         """
         judge = JudgeInfo(name, public_key, owner, role, model)

@@ -36,7 +36,7 @@ LIST_VALID_S: Final = 1.0
 
 
 class VerdictsAPI(APIBase):
-    """What became of tasks with `quorum=`. All methods raise the errors of `client.judges.list`."""
+    """The results of tasks with `quorum=`. All methods raise the errors of `client.judges.list`."""
 
     def __init__(self, engine: Engine, judges: JudgesAPI) -> None:
         super().__init__(engine)
@@ -76,6 +76,7 @@ class VerdictsAPI(APIBase):
     ) -> Verdict:
         """Checks that a verdict in JSON, as a flow step or a spawned task gives it, answers a call.
 
+        task, args: the name and the arguments that the verdict must be for.
         quorum: what was asked for; by default `Quorum()`.
         task_id: without it, an earlier verdict on the same call is accepted too.
 

@@ -13,12 +13,12 @@ from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import print_text
 
-acl_command = CLIGroup("acl", help="Print Redis users with few rights.")
+acl_command = CLIGroup("acl", help="Print ACL rules for restricted Redis users.")
 
 
 @acl_command.command("judge")
 @click.argument("name")
-@option("--group NAME", "The list of judges. Default: the one named default.", default="default")
+@option("--group NAME", "The group of judges.", default="default")
 @option("--apply", "Also run it, on the primaries of this namespace.", is_flag=True)
 def acl_judge(cli: GlobalOptions, *, name: str, group: str, apply: bool) -> None:
     """Print the command that makes the Redis user of a judge; --apply also runs it.

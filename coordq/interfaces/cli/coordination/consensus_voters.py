@@ -50,7 +50,7 @@ def up_command(cli: GlobalOptions, *, bind: str, data_dir: Path | None) -> None:
     """Run one voter on this machine, until Ctrl-C or SIGTERM.
 
     With the same directory it is the same voter again. Beyond loopback it needs a password in
-    COORDQ_CONSENSUS_PASSWORD. Of the address of the store it uses only password and TLS files.
+    COORDQ_CONSENSUS_PASSWORD. From the store's URL it takes only the password and TLS files.
     """
     from coordq.engine.consensus.store_url import parse_address, split_address
     from coordq.engine.consensus.voter_process import VoterProcess

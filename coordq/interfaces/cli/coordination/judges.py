@@ -84,7 +84,7 @@ def _summary(judges: JudgeList) -> str:
 def judges_run(cli: GlobalOptions, *, key: str, **options: Any) -> None:
     """Run a judge with the agents in a file, folder or module.
 
-    It is no worker, and needs only the Redis user that `coordq acl judge` prints. Run one process
+    Unlike a worker, it needs only the Redis user that `coordq acl judge` prints. Run one process
     for each key, and keep its journal: without it the judge may contradict what it has signed.
     """
     _run_judges(cli, [Path(key)], **options)
@@ -96,8 +96,8 @@ def judges_run(cli: GlobalOptions, *, key: str, **options: Any) -> None:
 def judges_dev(cli: GlobalOptions, **options: Any) -> None:
     """Run four judges in one process, to try verdicts out.
 
-    It writes their list to COORDQ_JUDGES_FILE, and their keys beside it. Judges of one owner
-    protect against nobody.
+    It writes their list to COORDQ_JUDGES_FILE, and their keys beside it. They have one owner,
+    so they give no protection.
     """
     from coordq.engine.redis_url import parse
     from coordq.runtime.verdicts.start import set_up_dev_judges
@@ -147,7 +147,7 @@ def judges_create(cli: GlobalOptions, **options: Any) -> None:
 @judges_command.command("admit")
 @click.argument("name")
 @click.argument("public_key")
-@option("--owner TEXT", "Who controls its key. Each judge has another owner.", required=True)
+@option("--owner TEXT", "Who controls its key. No two judges share an owner.", required=True)
 @option("--role TEXT", "Its role, shown with each verdict.", default="")
 @option("--model TEXT", "Its model, shown with each verdict.", default="")
 @option("--proof-of-work N", "What `coordq judges proof-of-work` printed.", type=int)

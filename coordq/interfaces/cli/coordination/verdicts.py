@@ -21,9 +21,7 @@ _RECORD_COLUMNS: Final = (
     *(Column(name.replace("_", " ").capitalize(), right=True) for name in _COUNTERS),
     Column("Agreement (95 % interval)"),
 )
-_group_option = option(
-    "--group NAME", "The list of judges. Default: the one named default.", default="default"
-)
+_group_option = option("--group NAME", "The group of judges.", default="default")
 
 verdicts_command = CLIGroup("verdicts", help="Show verdicts, records of judges, and evidence.")
 
