@@ -117,7 +117,7 @@ class InvalidLimit(InvalidInput):
     """A rate, concurrency, budget or weight is invalid. Correct it."""
 
 
-class InvalidKey(InvalidInput):
+class InvalidSigningKey(InvalidInput):
     """A signing key is unreadable, open to other users, or the wrong one. Give the right one."""
 
 
@@ -443,7 +443,7 @@ class TooFewAnswers(CoordqError):
 
 
 class NoAgreement(CoordqError):
-    """Too few judges agreed, or answered in time. See what each did, then retry the task."""
+    """Too few judges agreed, or answered in time. See what each did, and enqueue a new task."""
 
 
 class WaitExpired(CoordqError):

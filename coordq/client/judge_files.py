@@ -13,7 +13,7 @@ from typing import Final
 
 from coordq.consensus.byzantine.judge_list import JudgeList
 from coordq.consensus.byzantine.signing_key import SEED_BYTES, SigningKey
-from coordq.errors import InvalidJudgeList, InvalidKey, JudgeNotFound
+from coordq.errors import InvalidJudgeList, InvalidSigningKey, JudgeNotFound
 from coordq.file_reader import read_bytes
 
 _KEY_PREFIX: Final = b"coordq-ed25519-private-key:"
@@ -21,38 +21,38 @@ _KEY_PREFIX: Final = b"coordq-ed25519-private-key:"
 
 
 def create_key(path: str | Path) -> SigningKey:
-    """Writes a new private key with the mode 0600. Raises InvalidKey, also if the file exists."""
+    """Writes a private key with mode 0600. Raises InvalidSigningKey, also if the file exists."""
     seed = secrets.token_bytes(SEED_BYTES)
     key = SigningKey(seed)
     try:
         _write(path, _KEY_PREFIX + seed.hex().encode(), mode=0o600, put=os.link)
     except OSError as error:
-        raise InvalidKey(
+        raise InvalidSigningKey(
             f"No key was written to {path}: {error.strerror}. Name a new file."
         ) from error
     return key
 
 
 def read_key(path: str | Path) -> SigningKey:
-    """Reads a private key. Raises InvalidKey, also if other users have access to the file."""
+    """Reads a private key. Raises InvalidSigningKey, also if other users can access the file."""
     if _KEY_PREFIX.decode() in str(path):
-        raise InvalidKey("A private key was given in place of a path. Name its file.")
+        raise InvalidSigningKey("A private key was given in place of a path. Name its file.")
     try:
         with Path(path).expanduser().open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             found = re.fullmatch(_KEY_PREFIX + rb"([0-9a-f]{64})\s*", file.read(1024))
     except OSError as error:
-        raise InvalidKey(
+        raise InvalidSigningKey(
             f"The key {path} cannot be read: {error.strerror}. `coordq judges key` makes one."
         ) from error
     if found is None:
-        raise InvalidKey(f"{path} is not a private key. `coordq judges key` makes one.")
+        raise InvalidSigningKey(f"{path} is not a private key. `coordq judges key` makes one.")
     if mode & 0o077:
-        raise InvalidKey(f"Other users have access to the key {path}. Run: chmod 600 {path}")
+        raise InvalidSigningKey(f"Other users have access to the key {path}. Run: chmod 600 {path}")
     return SigningKey(bytes.fromhex(found[1].decode()))
 
 
-def read_judge_list(path: str | Path, operator_key: str | None = None) -> JudgeList:
+def read_judge_list(path: str | Path, operator_public_key: str | None = None) -> JudgeList:
     """Reads a signed list, see `JudgeList.decode`. Raises JudgeNotFound and InvalidJudgeList."""
     try:
         data = read_bytes(Path(path).expanduser())
@@ -62,7 +62,7 @@ def read_judge_list(path: str | Path, operator_key: str | None = None) -> JudgeL
         ) from error
     except (OSError, ValueError) as error:
         raise InvalidJudgeList(f"The list of judges {path} cannot be read: {error}.") from error
-    return JudgeList.decode(data, operator_key)
+    return JudgeList.decode(data, operator_public_key)
 
 
 def write_judge_list(path: str | Path, judge_list: JudgeList) -> None:

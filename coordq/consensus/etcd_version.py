@@ -1,4 +1,4 @@
-"""Judges a version of etcd by the faults that its changelog and its postmortems name."""
+"""Grades a version of etcd by the faults that its changelog and its postmortems name."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, Literal
 _FRESH_READS_SINCE: Final = {(3, 4): 42, (3, 5): 28, (3, 6): 9}
 
 
-def judge_etcd_version(version: str) -> tuple[Literal["ok", "warn", "refuse"], str]:
+def grade_etcd_version(version: str) -> tuple[Literal["ok", "warn", "refuse"], str]:
     """Returns what to do about a version such as "3.5.1", and a message that says why."""
     match = re.match(r"v?(\d{1,6})\.(\d{1,6})\.(\d{1,6})", version)
     if match is None:

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from coordq.errors import InvalidOption
 from coordq.json_fields import read_json
+from coordq.quorum import majority
 
 VOTERS_MIN: Final = 3
 VOTERS_MAX: Final = 7
@@ -29,16 +30,11 @@ class Voter(NamedTuple):
     address: str
 
 
-def majority(size: int) -> int:
-    """Returns the smallest number that is more than half of `size`."""
-    return size // 2 + 1
-
-
 def check_voter_count(count: int) -> None:
-    """Raises InvalidOption unless a group may have this many voters."""
+    """Raises InvalidOption unless a store may have this many voters."""
     if not VOTERS_MIN <= count <= VOTERS_MAX:
         raise InvalidOption(
-            f"A group has {VOTERS_MIN} to {VOTERS_MAX} voters, and this one would have {count}. "
+            f"A store has {VOTERS_MIN} to {VOTERS_MAX} voters, and this one would have {count}. "
             "Use 3, 5 or 7; replacing a voter keeps the number."
         )
 
@@ -58,10 +54,10 @@ def _checked(voters: Sequence[Voter]) -> tuple[Voter, ...]:
 
 @dataclass(frozen=True)
 class VoterConfiguration:
-    """The voters of a group in one generation."""
+    """The voters of a store in one generation."""
 
     group: str
-    """The id of the group; it never changes."""
+    """The id of this Paxos group, which is one store; it never changes."""
     generation: int
     """Starts at 1. Each change adds two: one as it begins, and one as it ends."""
     voters: tuple[Voter, ...]
@@ -70,7 +66,7 @@ class VoterConfiguration:
 
     @classmethod
     def first(cls, voters: Sequence[Voter]) -> VoterConfiguration:
-        """Returns a new group; the same servers make the same group. Raises InvalidOption."""
+        """Returns a new store; the same servers make the same store. Raises InvalidOption."""
         ids = ",".join(sorted(voter.id for voter in voters))
         return cls(hashlib.sha256(ids.encode()).hexdigest()[:16], 1, _checked(voters))
 

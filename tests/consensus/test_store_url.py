@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from coordq.consensus.etcd_version import judge_etcd_version
+from coordq.consensus.etcd_version import grade_etcd_version
 from coordq.engine.consensus.open_store import open_store
 from coordq.engine.consensus.store_url import parse_store_url, split_address
 from coordq.errors import InvalidURL
@@ -86,7 +86,7 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_versions_of_etcd_are_judged(level: str, versions: str) -> None:
     """Each limit is tried from both sides."""
-    assert {judge_etcd_version(version)[0] for version in versions.split()} == {level}
+    assert {grade_etcd_version(version)[0] for version in versions.split()} == {level}
 
 
 @pytest.mark.parametrize("text", ["quorum://a,b,c", "etcd://ann:s3cret@a"])

@@ -190,7 +190,7 @@ NO_FILE = {"COORDQ_GOSSIP_KEY_FILE": ""}
     ("command", "environment", "code", "says"),
     [
         ("supervisor --gossip 7946", {}, "invalid-option", "write HOST:PORT"),
-        ("supervisor --gossip a:70000", {}, "invalid-option", "no address to gossip on"),
+        ("supervisor --gossip a:70000", {}, "invalid-option", "not an address to gossip on"),
         ("supervisor --gossip a:9-1", {}, "invalid-option", "a range such as"),
         ("supervisor --gossip 192.0.2.1:7946", {}, "invalid-option", "address of this machine"),
         ("supervisor --gossip a..b:7946", {}, "invalid-option", "'a..b' is unknown"),
@@ -198,7 +198,7 @@ NO_FILE = {"COORDQ_GOSSIP_KEY_FILE": ""}
         ("worker x --gossip a:0 --gossip-advertise 0.0.0.0", {}, "invalid-option", "be reached"),
         ("worker x --gossip-seeds a", {}, "invalid-option", "add --gossip"),
         ("worker x --gossip 127.0.0.1:0", NO_FILE, "invalid-setting", "coordq gossip key"),
-        ("gossip members --seeds a,,b", {}, "invalid-option", "'' is no address"),
+        ("gossip members --seeds a,,b", {}, "invalid-option", "'' is not an address"),
         ("gossip members", {}, "gossip-unreachable", "Start them with --gossip"),
         (MEMBERS, {}, "gossip-unreachable", "answers at 127.0.0.1:1"),
         (MEMBERS, NO_FILE | {"COORDQ_GOSSIP_KEY": "s3cret"}, "invalid-setting", "32 bytes"),

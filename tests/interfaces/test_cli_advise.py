@@ -18,7 +18,7 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
     said = shell(*shlex.split("advise --agents 40 --faults crash --consistency strong"))
 
     assert said.exit_code == 0
-    for line in ("strategy\thybrid", "rule\tlarge", "voters\t5", "quorum\t3", "observers\t40"):
+    for line in ("strategy\thybrid", "rule\tlarge", "voters\t5", "quorum\t3"):
         assert line in said.stdout.splitlines()
     assert "reasons:\n  - beyond 30 agents" in said.stdout
     assert "not guaranteed:\n  - An agent that lies" in said.stdout

@@ -22,7 +22,8 @@ import pytest
 import coordq
 from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import errors
-from coordq.engine import agent_keys, bus_keys, keys, verdict_keys
+from coordq.engine import agent_keys, bus_keys, keys
+from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
 from coordq.work.handlers import type_codec
 from coordq.work.task import NEXT, TERMINAL

@@ -1,4 +1,4 @@
-"""Gossip: who is alive, and small news, from member to member.
+"""Gossip: who is alive, and small messages, from member to member.
 
 pip install 'coordq[gossip]'
 export COORDQ_GOSSIP_KEY=$(coordq gossip key)

@@ -15,7 +15,7 @@ from benchmarks.coordination.judge_group import JudgeGroup
 from coordq import Quorum, connect
 from coordq.consensus.byzantine.decision import Decision
 from coordq.consensus.byzantine.messages import Phase, SignedVote, VoteMessage, digest_of
-from coordq.engine import verdict_keys
+from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import cli
 from tests.clusters import Cluster
 from tests.consensus.stores import start_cluster
@@ -172,7 +172,7 @@ def test_the_list_may_be_in_the_consensus_store(redis_url: str, kind: str) -> No
         listed = four.client.judges.list()
         del os.environ["COORDQ_JUDGES_FILE"]  # the group restores the environment
         os.environ["COORDQ_CONSENSUS"] = voters.url
-        os.environ["COORDQ_OPERATOR_PUBLIC_KEY"] = listed.operator_key
+        os.environ["COORDQ_OPERATOR_PUBLIC_KEY"] = listed.operator_public_key
         with connect(four.url) as client:
             client.consensus.internal.set("judges/default", listed.to_json())
             for process in (four.worker, *four.judges.values()):

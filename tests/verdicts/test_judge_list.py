@@ -179,7 +179,7 @@ def test_changes_are_committed_by_the_store(
             assert client.judges.list(stale=True).version == 7
         read = f"list --consensus {cluster.url} --namespace {namespace}"
         assert "Set COORDQ_OPERATOR_PUBLIC_KEY" in judges(read).output  # any worker writes there
-        shown = judges(f"{read} --operator-key {OPERATOR.public_key}").output
+        shown = judges(f"{read} --operator-public-key {OPERATOR.public_key}").output
 
     assert "Version 7 of the group default: 4 admitted" in shown
 
@@ -187,17 +187,21 @@ def test_changes_are_committed_by_the_store(
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [
-        ("key op", "invalid-key", "File exists"),
-        ("create --key missing", "invalid-key", "cannot be read"),
-        ("create --key list", "invalid-key", "is not a private key"),
-        ("create --key open", "invalid-key", "chmod 600"),
-        (f"create --key coordq-ed25519-private-key:{SECRET}", "invalid-key", "Name its file"),
+        ("key op", "invalid-signing-key", "File exists"),
+        ("create --key missing", "invalid-signing-key", "cannot be read"),
+        ("create --key list", "invalid-signing-key", "is not a private key"),
+        ("create --key open", "invalid-signing-key", "chmod 600"),
+        (
+            f"create --key coordq-ed25519-private-key:{SECRET}",
+            "invalid-signing-key",
+            "Name its file",
+        ),
         ("create --key other", "conflict", "a list of judges already"),
         ("create --key op --faults 0", "invalid-option", "from 1 to 21"),
         ("create --key op --work-bits 41", "invalid-option", "from 0 to 40"),
-        (f"admit eve {NEW} --owner eve --key other", "invalid-key", "Only the operator"),
+        (f"admit eve {NEW} --owner eve --key other", "invalid-signing-key", "Only the operator"),
         (f"admit e/ve {NEW} --owner eve --key op", "invalid-name", "is not allowed"),
-        (f"admit eve {'0' * 64} --owner eve --key op", "invalid-key", "not an Ed25519 key"),
+        (f"admit eve {'0' * 64} --owner eve --key op", "invalid-signing-key", "not an Ed25519 key"),
         (f"admit eve {NEW} --owner '' --key op", "invalid-option", "1 to 100 printable"),
         (f"admit eve {NEW} --owner 'OWNER 1' --key op", "invalid-judge-list", "same owner"),
         (f"admit j1 {NEW} --owner eve --key op", "invalid-judge-list", "same name"),
@@ -207,8 +211,8 @@ def test_changes_are_committed_by_the_store(
         ("list --file forged", "invalid-judge-list", "changed after it was signed"),
         ("list --file op", "invalid-judge-list", "cannot be read"),
         ("list --group other", "invalid-judge-list", "is for the group 'default'"),
-        (f"list --operator-key {NEW}", "invalid-judge-list", "another operator"),
-        ("readmit j0 --key other", "invalid-key", "Only the operator"),
+        (f"list --operator-public-key {NEW}", "invalid-judge-list", "another operator"),
+        ("readmit j0 --key other", "invalid-signing-key", "Only the operator"),
         ("readmit eve --key op", "judge-not-found", "has no judge 'eve'"),
         ("remove j0 --key op", "too-few-judges", "would have 3 judges"),
         ("exclude evidence --key op", "too-few-judges", "Admit another judge first"),

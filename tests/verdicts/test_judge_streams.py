@@ -13,11 +13,12 @@ import redis
 from click.testing import CliRunner
 
 from coordq import clock, errors
-from coordq.engine import judge_streams, keys, verdict_keys
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
-from coordq.engine.judge_acl import judge_acl
-from coordq.engine.judge_streams import SIGNED, JudgeStreams
 from coordq.engine.redis_url import parse
+from coordq.engine.verdicts import judge_streams, verdict_keys
+from coordq.engine.verdicts.judge_acl import judge_acl
+from coordq.engine.verdicts.judge_streams import SIGNED, JudgeStreams
 from coordq.interfaces.cli.root import cli
 from coordq.runtime.verdicts.judge_journal import JudgeJournal
 from tests.clusters import Cluster

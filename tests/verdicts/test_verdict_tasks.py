@@ -17,7 +17,8 @@ from benchmarks.coordination.judge_group import JudgeGroup
 from coordq import Agent, Flow, Quorum, errors, new_id
 from coordq.client.judge_files import create_key
 from coordq.consensus.byzantine.vote_tally import VoteTally
-from coordq.engine import keys, scripts, verdict_keys
+from coordq.engine import keys, scripts
+from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import cli
 from coordq.work.payload import dump_args
 from coordq.work.verdicts.records import record_decision
@@ -236,7 +237,7 @@ def test_a_certificate_answers_one_request(group: JudgeGroup) -> None:
     for given, task, args, quorum, words in [
         (verdict, "draw", HI, Quorum(), "another task"),
         (verdict, "shout", {"text": "ho"}, Quorum(), "other arguments"),
-        (verdict, "shout", HI, Quorum(agree="judge"), "another form"),
+        (verdict, "shout", HI, Quorum(agree="judge"), "another mode"),
         (verdict, "shout", HI, Quorum(faults=2), "too few judges"),
         (forged, "shout", HI, Quorum(), "lacks the votes"),
     ]:

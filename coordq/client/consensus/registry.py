@@ -12,7 +12,7 @@ from coordq.errors import UnrecognizedData
 from coordq.stored_data import log_unreadable
 
 
-class Registry:
+class ReplicatedRegistry:
     """Keys with JSON values and versions."""
 
     def __init__(self, scope: RegisterScope) -> None:

@@ -49,12 +49,12 @@ class Certificate:
         decision = self.decision
         try:
             if decision.judge_list is not judge_list:
-                decision.judge_list.check_signature(judge_list.operator_key)
+                decision.judge_list.check_signature(judge_list.operator_public_key)
             judge_list.check_follows(decision.judge_list)
         except InvalidJudgeList as error:
             raise InvalidCertificate(f"The certificate is for another list. {error}") from error
         keys = {judge.public_key for judge in judge_list.active}
-        gone = {judge.name for judge in decision.members if judge.public_key not in keys}
+        gone = {judge.name for judge in decision.judge_infos if judge.public_key not in keys}
         if not self.votes or not decision.is_quorum(
             self.votes, decision.final_phase, self.view, digest_of(self.value)
         ):

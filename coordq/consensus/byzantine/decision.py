@@ -78,7 +78,7 @@ class Decision:
         return vote_context(judges.namespace, judges.group, judges.version, self.id)
 
     @cached_property
-    def members(self) -> tuple[JudgeInfo, ...]:
+    def judge_infos(self) -> tuple[JudgeInfo, ...]:
         """The judges with key, role, owner and model."""
         by_name = {judge.name: judge for judge in self.judge_list.judges}
         return tuple(by_name[name] for name in self.judges)
@@ -86,7 +86,7 @@ class Decision:
     @property
     def warnings(self) -> tuple[str, ...]:
         """A sentence for a role or model that all judges have."""
-        return diversity_warnings(self.members)
+        return diversity_warnings(self.judge_infos)
 
     @cached_property
     def faults(self) -> int:
@@ -110,7 +110,7 @@ class Decision:
     def is_authentic(self, vote: SignedVote) -> bool:
         """Whether the judge that a vote names signed it, for this decision."""
         return vote.judge < len(self.judges) and vote.is_signed_by(
-            self.context, self.members[vote.judge].public_key
+            self.context, self.judge_infos[vote.judge].public_key
         )
 
     def is_quorum(

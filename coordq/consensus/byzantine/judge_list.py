@@ -16,9 +16,9 @@ from coordq.consensus.byzantine.signing_key import SigningKey, check_public_key,
 from coordq.errors import (
     InvalidEvidence,
     InvalidJudgeList,
-    InvalidKey,
     InvalidOption,
     InvalidSetting,
+    InvalidSigningKey,
     JudgeNotFound,
     TooFewJudges,
 )
@@ -70,7 +70,7 @@ class JudgeList(JSONFields):
     work_bits: int
     """Admission needs a proof of work of 2**work_bits hashes; 0 for none."""
     judges: tuple[JudgeInfo, ...]
-    operator_key: str
+    operator_public_key: str
     """The public key that signs all versions."""
     signature: str = ""
 
@@ -80,10 +80,10 @@ class JudgeList(JSONFields):
         whole("version", self.version, 1, 2**53)
         whole("faults", self.faults, 1, FAULTS_MAX)
         whole("work_bits", self.work_bits, 0, WORK_BITS_MAX)
-        check_public_key(self.operator_key, of="the operator")
+        check_public_key(self.operator_public_key, of="the operator")
         if len(self.judges) > LISTED_MAX:
             raise InvalidJudgeList(f"A list has at most {LISTED_MAX} judges. Remove one first.")
-        seen = {("public_key", self.operator_key): "the operator"}
+        seen = {("public_key", self.operator_public_key): "the operator"}
         for judge in self.judges:
             for field in ("name", "public_key", "owner"):
                 entry = field, getattr(judge, field).casefold()
@@ -200,7 +200,7 @@ class JudgeList(JSONFields):
         """Raises InvalidJudgeList unless this is the list `known`, or a later version of it."""
         if (self.namespace, self.group) != (known.namespace, known.group):
             problem = f"is not that of the group {known.group!r} in {known.namespace!r}"
-        elif self.operator_key != known.operator_key:
+        elif self.operator_public_key != known.operator_public_key:
             problem = "is signed by another operator"
         elif self.version < known.version:
             problem = f"is older than version {known.version}"
@@ -213,11 +213,13 @@ class JudgeList(JSONFields):
             "Get the latest list from its operator."
         )
 
-    def check_signature(self, operator_key: str | None = None) -> None:
+    def check_signature(self, operator_public_key: str | None = None) -> None:
         """Raises InvalidJudgeList unless it is signed by this key; None: by the key it names."""
-        if operator_key not in (None, self.operator_key):
-            problem = f"is signed by another operator, {self.operator_key}"
-        elif not is_signed_by(self.operator_key, self.statement, bytes.fromhex(self.signature)):
+        if operator_public_key not in (None, self.operator_public_key):
+            problem = f"is signed by another operator, {self.operator_public_key}"
+        elif not is_signed_by(
+            self.operator_public_key, self.statement, bytes.fromhex(self.signature)
+        ):
             problem = "was changed after it was signed"
         else:
             return
@@ -228,17 +230,17 @@ class JudgeList(JSONFields):
         return canonical_json(self.to_json())
 
     @classmethod
-    def decode(cls, data: bytes, operator_key: str | None = None) -> JudgeList:
+    def decode(cls, data: bytes, operator_public_key: str | None = None) -> JudgeList:
         """Reads a list and checks its signature. Raises InvalidJudgeList.
 
-        operator_key: the public key that must have signed. Without it you trust the source of
+        operator_public_key: must have signed the list. Without it you trust the source of
             `data`, because anybody can sign a list with a key of their own.
         """
-        if operator_key is not None:
-            check_public_key(operator_key, of="the operator")
+        if operator_public_key is not None:
+            check_public_key(operator_public_key, of="the operator")
         try:
             judge_list = cls(**_list_fields(read_document(data)))
-            judge_list.check_signature(operator_key)
+            judge_list.check_signature(operator_public_key)
         except (InvalidJudgeList, InvalidSetting):
             raise
         except ValueError as error:
@@ -249,7 +251,13 @@ class JudgeList(JSONFields):
         return judge_list
 
     def _challenge(self, public_key: str) -> bytes:
-        parts = ["coordq admission 1", self.operator_key, self.namespace, self.group, public_key]
+        parts = [
+            "coordq admission 1",
+            self.operator_public_key,
+            self.namespace,
+            self.group,
+            public_key,
+        ]
         return sha256(canonical_json(parts)).digest()
 
     def _require(self, name: str) -> JudgeInfo:
@@ -274,11 +282,11 @@ class JudgeList(JSONFields):
         return self._next(judges, operator)
 
     def check_operator(self, operator: SigningKey) -> None:
-        """Raises InvalidKey unless this key may change the list."""
-        if operator.public_key != self.operator_key:
-            raise InvalidKey(
-                f"Only the operator {self.operator_key} changes this list. Give the key that "
-                "created it."
+        """Raises InvalidSigningKey unless this key may change the list."""
+        if operator.public_key != self.operator_public_key:
+            raise InvalidSigningKey(
+                f"Only the operator {self.operator_public_key} changes this list. Give the key "
+                "that created it."
             )
 
     def _next(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:
@@ -288,7 +296,7 @@ class JudgeList(JSONFields):
 
 
 def _list_fields(document: Any) -> dict[str, Any]:
-    texts = dict.fromkeys(("namespace", "group", "operator_key", "signature"), str)
+    texts = dict.fromkeys(("namespace", "group", "operator_public_key", "signature"), str)
     fields = exact_fields(document, **texts, version=int, faults=int, work_bits=int, judges=list)
     texts = dict.fromkeys(("name", "public_key", "owner", "role", "model"), str)
     judges = (

@@ -22,7 +22,7 @@ from coordq.consensus.byzantine.messages import (
 )
 from coordq.consensus.byzantine.signing_key import SigningKey
 from coordq.consensus.byzantine.vote_tally import VoteTally
-from coordq.errors import InvalidKey, UnrecognizedData
+from coordq.errors import InvalidSigningKey, UnrecognizedData
 
 _RESEND_MS_MIN: Final = 100
 _RESEND_MS_FIRST_MAX: Final = 1000
@@ -31,7 +31,7 @@ _DOUBLINGS_MAX: Final = 40
 
 
 @dataclass(slots=True)
-class Actions:
+class JudgeActions:
     """What the caller has to do after an event."""
 
     persist: list[bytes] = field(default_factory=list)
@@ -47,16 +47,18 @@ class Actions:
 class JudgeMachine:
     """One judge in one decision. `tick` starts it; all times are Unix times in milliseconds.
 
-    journal: all that `Actions.persist` named for this decision before a restart, in order.
+    journal: all that `JudgeActions.persist` named for this decision before a restart, in order.
 
-    Raises InvalidKey if the key is not one of the decision's, and UnrecognizedData for a damaged
-    journal: a judge that does not know what it signed must stay silent.
+    Raises InvalidSigningKey if the key is not one of the decision's, and UnrecognizedData for a
+    damaged journal: a judge that does not know what it signed must stay silent.
     """
 
     def __init__(self, decision: Decision, key: SigningKey, journal: Iterable[bytes] = ()) -> None:
-        keys = [judge.public_key for judge in decision.members]
+        keys = [judge.public_key for judge in decision.judge_infos]
         if key.public_key not in keys:
-            raise InvalidKey(f"No judge of this decision has the public key {key.public_key}.")
+            raise InvalidSigningKey(
+                f"No judge of this decision has the public key {key.public_key}."
+            )
         self.decision = decision
         self.tally = VoteTally(decision)
         self.view = 0
@@ -76,7 +78,7 @@ class JudgeMachine:
         self._resend_at_ms = 0
         self._resends = 0
         self._expired = False
-        self._actions = Actions()
+        self._actions = JudgeActions()
         for record in journal:
             self._restore(record)
 
@@ -93,33 +95,33 @@ class JudgeMachine:
         wake_ms = min(self._resend_at_ms, self.decision.expires_at_ms)
         return wake_ms if self._view_ends_ms is None else min(wake_ms, self._view_ends_ms)
 
-    def tick(self, now_ms: int) -> Actions:
+    def tick(self, now_ms: int) -> JudgeActions:
         """Handles time-outs. After the end it repeats the result: for a repeated request."""
         return self._step(now_ms, had_ended=bool(self.outcome))
 
-    def receive(self, data: bytes, sender: str | None, now_ms: int) -> Actions:
+    def receive(self, data: bytes, sender: str | None, now_ms: int) -> JudgeActions:
         """Handles any bytes from the network. After the end it checks no more signatures."""
         if self.outcome:
             is_due = now_ms >= self._resend_at_ms and _is_from_undecided_judge(data)
-            return self.tick(now_ms) if is_due else Actions()
+            return self.tick(now_ms) if is_due else JudgeActions()
         message = self.tally.receive(data, sender)
         if message:
             self._collect_view_change(message)
         return self._step(now_ms, had_ended=False)
 
-    def answered(self, value: bytes | None, now_ms: int) -> Actions:
+    def answered(self, value: bytes | None, now_ms: int) -> JudgeActions:
         """Takes the result of its own run of the task; None, or one too large, is a failure."""
         self._task = "done"
         self._answer = None if value is None or len(value) > VALUE_BYTES_MAX else value
         return self.tick(now_ms)
 
-    def judged(self, value: bytes, accepted: bool, now_ms: int) -> Actions:  # noqa: FBT001 - a result
-        """Takes its judgement of `Actions.judge_value`."""
+    def judged(self, value: bytes, accepted: bool, now_ms: int) -> JudgeActions:  # noqa: FBT001 - a result
+        """Takes its judgement of `JudgeActions.judge_value`."""
         self._accepts[digest_of(value)] = accepted
         return self.tick(now_ms)
 
-    def _step(self, now_ms: int, *, had_ended: bool) -> Actions:
-        actions = self._actions = Actions()
+    def _step(self, now_ms: int, *, had_ended: bool) -> JudgeActions:
+        actions = self._actions = JudgeActions()
         self._expired |= now_ms >= self.decision.expires_at_ms
         if self._expired:
             return actions

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.consensus.etcd_version import judge_etcd_version
+from coordq.consensus.etcd_version import grade_etcd_version
 from coordq.engine.consensus.etcd_http import (
     IDLE_CONNECTIONS_MAX,
     EtcdHTTP,
@@ -219,7 +219,7 @@ class EtcdEndpoints:
 
     async def _check_member(self, address: str) -> None:
         reply = await self._send(address, "/version", None)
-        level, message = judge_etcd_version(str(reply.get("etcdserver")))
+        level, message = grade_etcd_version(str(reply.get("etcdserver")))
         if level == "refuse":
             raise UnsafeServer(f"{address}: {message}", address=address)
         await self.list_members(address)

@@ -18,7 +18,7 @@ from coordq.consensus.store import (
     WriteResult,
     check_value_size,
 )
-from coordq.consensus.voter_configuration import Voter, VoterConfiguration, majority
+from coordq.consensus.voter_configuration import Voter, VoterConfiguration
 from coordq.engine.consensus import voter_keys
 from coordq.engine.consensus.proposer import CALLS_AT_ONCE, Proposer, read_acceptor_state
 from coordq.engine.consensus.store_url import StoreURL, parse_address
@@ -27,6 +27,7 @@ from coordq.engine.consensus.voter_connection import SILENCE_MAX_S, wait_for_eve
 from coordq.engine.consensus.voter_group import WRONG_IDENTITY, VoterGroup, VoterIdentity
 from coordq.engine.consensus.voter_round import VoterRound
 from coordq.errors import CoordqError, NoMajority, StoreAccessDenied, UnsafeServer
+from coordq.quorum import majority
 
 WATCH_POLL_S: Final = 0.5
 """Voters publish commits. A watcher also reads this often, as a writer may die before that."""
@@ -174,7 +175,7 @@ class QuorumStore:
             round_trip_ms=1000 * connection.round_trip.mean_s,
         )
         if configuration is None:
-            return row("wrong-identity", problem="it is in no group")
+            return row("wrong-identity", problem="it is in no store")
         if (
             identity.id != voter.id
             or (identity.configuration or configuration).group != configuration.group

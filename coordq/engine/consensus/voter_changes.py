@@ -35,7 +35,7 @@ COPIES_AT_ONCE: Final = 16
 REPORT_EVERY_S: Final = 10.0
 _log = logging.getLogger("coordq.consensus")
 Plan = Callable[[VoterConfiguration], Awaitable[Sequence[Voter]]]
-"""Returns the voters that the group should have."""
+"""Returns the voters that the store should have."""
 
 
 class VoterChange:
@@ -94,11 +94,11 @@ class VoterChange:
     ) -> Voter:
         identity = (await self._group.assign_ids([address], self._deadline))[address]
         if identity.configuration and identity.configuration.group != current.group:
-            raise Refused(f"{address} is a voter of another group. Use an empty server.")
+            raise Refused(f"{address} is a voter of another store. Use an empty server.")
         for voter in current.voters:
             if voter.address == address and voter.id != identity.id and voter != replaces:
                 raise Refused(
-                    f"The voter {address} has lost its data. Take it in again with "
+                    f"The voter {address} has lost its data. Add it again with "
                     f"`coordq consensus replace {address} {address}`."
                 )
         return Voter(identity.id, address)
@@ -114,7 +114,7 @@ class VoterChange:
             staying = [voter for voter in voters if voter.id in present]
             for voter in set(voters) - set(current.voters):
                 await self._catch_up(voter)
-            # a change cannot be taken back, so the death of a new voter must not stop the group
+            # a change cannot be taken back, so the death of a new voter must not stop the store
             if failures := await self._missing_majority(joint, staying):
                 raise Refused(
                     "After this change no majority of the voters would answer, not counting a new "
@@ -215,7 +215,7 @@ class VoterChange:
                 return
             if replies.failed_with(WrongVoterIdentity):
                 raise Refused(
-                    f"{learner.address} lost its data or joined another group while it caught up. "
+                    f"{learner.address} lost its data or joined another store while it caught up. "
                     "Repeat the change with an empty server."
                 )
             replies.raise_lasting_error()

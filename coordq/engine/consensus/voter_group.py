@@ -1,4 +1,4 @@
-"""Forms a group of voters, finds its configuration, and sends requests to all of its voters.
+"""Forms a store of voters, finds its configuration, and sends requests to all of its voters.
 
 A URL only says where to ask. Quorums always come from the configuration that the voters store.
 """
@@ -15,12 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from coordq.clock import monotonic
 from coordq.consensus.round_trip_estimate import RoundTripEstimate
-from coordq.consensus.voter_configuration import (
-    Voter,
-    VoterConfiguration,
-    check_voter_count,
-    majority,
-)
+from coordq.consensus.voter_configuration import Voter, VoterConfiguration, check_voter_count
 from coordq.engine.call import Argument
 from coordq.engine.consensus.store_url import StoreURL
 from coordq.engine.consensus.voter_connection import (
@@ -35,24 +30,25 @@ from coordq.engine.consensus.voter_round import (
     WrongVoterIdentity,
 )
 from coordq.errors import CoordqError, InvalidURL, NoMajority, Refused
+from coordq.quorum import majority
 
 T = TypeVar("T")
 PAUSE_MAX_S: Final = 0.5
 _PAUSE_UNIT_MIN_S: Final = 0.001
 WRONG_IDENTITY: Final = (
-    "it has lost its data or is another server; take it in with `coordq consensus replace`"
+    "it has lost its data or is another server; add it again with `coordq consensus replace`"
 )
 
 
 class VoterIdentity(NamedTuple):
-    """A server's id, empty if it has none, and its configuration if it is in a group."""
+    """A server's id, empty if it has none, and its configuration if it is in a store."""
 
     id: str
     configuration: VoterConfiguration | None
 
 
 class VoterGroup:
-    """A client's view of the voters. It stays with the first group that it finds.
+    """A client's view of the voters. It stays with the first store that it finds.
 
     All deadlines are monotonic times in seconds.
     """
@@ -80,7 +76,7 @@ class VoterGroup:
         return self.connection(voter.address)
 
     def adopt(self, configuration: VoterConfiguration) -> None:
-        """Uses a decided configuration from now on, if it is a newer one of this group."""
+        """Uses a decided configuration from now on, if it is a newer one of this store."""
         own = self.configuration
         if own is None or (
             own.group == configuration.group and own.generation < configuration.generation
@@ -135,15 +131,15 @@ class VoterGroup:
             needed = majority(len(self.url.addresses))
             return [each for each in found() if counts[each.group] >= needed]
 
-        # the first reply is not enough: an outdated address may belong to another group by now
+        # the first reply is not enough: an outdated address may belong to another store by now
         await replies.wait(self.round_deadline(deadline), found)
         now = monotonic()
         await replies.wait(min(now + SILENCE_MAX_S, (now + deadline) / 2), of_majority)
         configurations = of_majority() or found()
         if self.configuration is None and len({each.group for each in configurations}) > 1:
             raise InvalidURL(
-                f"The servers of {self.url} belong to different groups of voters. "
-                "Name the voters of one group."
+                f"The servers of {self.url} belong to different stores. "
+                "Name the voters of one store."
             )
         for configuration in configurations:
             self.adopt(configuration)
@@ -158,7 +154,7 @@ class VoterGroup:
             if len(replies.failed_with(CoordqError)) >= majority(len(replies.addresses)):
                 replies.raise_lasting_error()
             if not await _pause_before_retry(deadline):
-                empty = [f"{address}: it is in no group" for address in replies.results]
+                empty = [f"{address}: it is in no store" for address in replies.results]
                 raise self.no_majority("; ".join([*empty, replies.describe_failures()]).strip("; "))
         return self.configuration
 
@@ -317,14 +313,14 @@ async def _pause_before_retry(deadline: float) -> bool:
     return monotonic() < deadline
 
 
-async def form_group(url: StoreURL, *, timeout_s: float) -> VoterConfiguration:
-    """Makes a group of the 3 to 7 empty servers of `url`, which must all answer.
+async def form_store(url: StoreURL, *, timeout_s: float) -> VoterConfiguration:
+    """Makes a store of the 3 to 7 empty servers of `url`, which must all answer.
 
     It is safe to repeat, also after an interruption or at the same time. If one of the servers is
-    in a group, no other is formed. Call it only when an operator asks for a new group: servers that
+    in a store, no other is formed. Call it only when an operator asks for a new store: servers that
     have all lost their data look like new ones.
 
-    Raises Refused for a server that is not a voter of the group that the others are in, NoMajority
+    Raises Refused for a server that is not a voter of the store that the others are in, NoMajority
     for one that does not answer within `timeout_s` seconds, UnsafeServer and InvalidOption.
     """
     check_voter_count(len(url.addresses))
@@ -357,11 +353,11 @@ def _configuration_for(url: StoreURL, identities: dict[str, VoterIdentity]) -> V
         return VoterConfiguration.first(voters)
     newest = max(existing, key=lambda each: each.generation)
     if any(each.group != newest.group for each in existing):
-        raise Refused(f"The servers of {url} belong to different groups. Name only empty servers.")
+        raise Refused(f"The servers of {url} belong to different stores. Name only empty servers.")
     ids = {voter.id for voter in newest.all_voters}
     if outsiders := [voter.address for voter in voters if voter.id not in ids]:
         raise Refused(
-            f"{url} has a group already, and these servers are new to it or have lost their data: "
-            f"{', '.join(outsiders)}. Take each in with `coordq consensus replace`."
+            f"{url} is a store already, and these servers are new to it or have lost their data: "
+            f"{', '.join(outsiders)}. Add each with `coordq consensus replace`."
         )
     return newest

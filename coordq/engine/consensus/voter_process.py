@@ -125,7 +125,7 @@ class VoterProcess:
                 raise self._failed(
                     f"has a damaged data file. Do not repair it, whatever {data_dir.LOG} advises: "
                     "the voter would keep its identity and forget votes. Start it with an empty "
-                    "directory, and take it in with `coordq consensus replace`."
+                    "directory, and add it again with `coordq consensus replace`."
                 )
             raise self._failed(
                 f"has ended. Its last output: {output.rstrip('.')}. "

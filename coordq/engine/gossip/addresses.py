@@ -22,8 +22,8 @@ def parse_bind(text: str) -> tuple[str, range]:
     found = _ADDRESS.fullmatch(text)
     if not (found and found[2] and int(found[2]) <= int(found[3] or found[2]) <= PORT_MAX):
         raise InvalidOption(
-            f"{text!r} is no address to gossip on: write HOST:PORT, such as 0.0.0.0:7946. The port "
-            "may be 0 for any free one, or a range such as 7946-7999.",
+            f"{text!r} is not an address to gossip on: write HOST:PORT, such as 0.0.0.0:7946. The "
+            "port may be 0 for any free one, or a range such as 7946-7999.",
             option="gossip",
         )
     return found[1], range(int(found[2]), int(found[3] or found[2]) + 1)
@@ -40,7 +40,7 @@ def parse_member_address(text: str) -> tuple[str, int | None]:
         or not 0 < int(found[2] or DEFAULT_PORT) <= PORT_MAX
     ):
         raise InvalidOption(
-            f"{text!r} is no address at which a gossip member can be reached: write HOST or "
+            f"{text!r} is not an address at which a gossip member can be reached: write HOST or "
             "HOST:PORT, such as 10.0.0.5:7946.",
             option="gossip",
         )

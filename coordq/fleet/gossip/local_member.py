@@ -39,7 +39,7 @@ KEY_FILE_S: Final = 0.5
 REJOIN_S: Final = 5.0
 JOIN_AT_ONCE: Final = 3
 REJOINING_MAX: Final = 16
-"""About so many members of a group try in one round, as in Serf: a join carries all members."""
+"""About this many members try to rejoin in a round, as in Serf: a join sends the whole list."""
 SEED_ROUNDS: Final = (0, 1, 8, 32, 128)
 """A client tries its first seed, then ever more at once."""
 SPREAD_S: Final = 1.0

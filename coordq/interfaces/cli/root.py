@@ -76,7 +76,7 @@ SECTIONS: Final[Sections] = {
             "Run voters, and use the keys, logs and leaders of a consensus store.",
         ),
         "gossip": CommandSpec(
-            "coordination.gossip", "See who is alive and spread small news, without Redis."
+            "coordination.gossip", "See who is alive and spread small messages, without Redis."
         ),
         "advise": CommandSpec(
             "agents.advise", "Recommend a consensus strategy for a number of agents."

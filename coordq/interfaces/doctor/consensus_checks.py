@@ -8,7 +8,7 @@ import socket
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from coordq.consensus.etcd_version import judge_etcd_version
+from coordq.consensus.etcd_version import grade_etcd_version
 from coordq.consensus.store import ConsensusStatus, VoterStatus
 from coordq.engine.consensus.open_store import open_store
 from coordq.engine.consensus.store_url import StoreURL, parse_store_url, split_address
@@ -56,7 +56,7 @@ async def _read_status(url: StoreURL) -> ConsensusStatus:
 
 
 def check_status(status: ConsensusStatus) -> Iterator[DoctorFinding]:
-    """Judges majority, number, hosts and versions of the voters."""
+    """Checks majority, number, hosts and versions of the voters."""
     yield check_majority(status)
     yield from check_voters(status)
     voters = [voter for voter in status.voters if voter.state != "catching-up"]
@@ -79,7 +79,7 @@ def check_status(status: ConsensusStatus) -> Iterator[DoctorFinding]:
             yield finding("voter-hosts", "warn", message, addresses=addresses)
     if status.kind == "etcd":
         for version in sorted({voter.version for voter in status.voters} - {""}):
-            level, message = judge_etcd_version(version)
+            level, message = grade_etcd_version(version)
             grade: Grade = "bad" if level == "refuse" else level
             yield finding("etcd-version", grade, message, version=version)
 
@@ -104,11 +104,11 @@ def check_voters(status: ConsensusStatus) -> Iterator[DoctorFinding]:
         if voter.state == "wrong-identity" and status.kind == "etcd":
             advice = "Name only the members of one cluster"
         elif voter.state == "wrong-identity" and not any(one.id for one in status.voters):
-            advice = "If this is a new group, run: coordq consensus init"
+            advice = "If this is a new store, run: coordq consensus init"
         elif voter.state == "unreachable" and not status.has_majority:
             advice = "Check its address, or start it with its data"
         elif voter.state == "wrong-identity" and not status.has_majority:
-            advice = "Only a majority can replace it. If most disks are lost, make a new group"
+            advice = "Only a majority can replace it. If most disks are lost, make a new store"
         problem = voter.problem.removeprefix(f"{voter.address}: ").rstrip(".")
         problem = problem and f": {problem}"
         message = f"{voter.address} ({voter.state}){problem}. {advice.format(voter.address)}"

@@ -82,7 +82,7 @@ def _check_udp(
 
 
 def check_versions(versions: Sequence[str]) -> DoctorFinding:
-    """Judges the oldest version of kinship that a member has."""
+    """Checks the oldest version of kinship that a member has."""
     oldest = min(versions, key=_release)
     if _release(oldest) >= KINSHIP_WANTED:
         return finding("kinship", "ok", f"{oldest} or newer", version=oldest)

@@ -12,10 +12,10 @@ from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.consensus.byzantine.decision import Decision
 from coordq.consensus.byzantine.judge_list import JudgeList
-from coordq.consensus.byzantine.judge_machine import Actions, JudgeMachine
+from coordq.consensus.byzantine.judge_machine import JudgeActions, JudgeMachine
 from coordq.consensus.byzantine.messages import decision_id_of, digest_of
 from coordq.consensus.byzantine.signing_key import SigningKey
-from coordq.engine.judge_streams import CLOSE, OPEN, SIGNED, WORKERS, JudgeStreams
+from coordq.engine.verdicts.judge_streams import CLOSE, OPEN, SIGNED, WORKERS, JudgeStreams
 from coordq.errors import CoordqError, InvalidDecision, JudgeNotFound
 from coordq.runtime.verdicts.judge_handlers import JudgeHandlers
 from coordq.runtime.verdicts.judge_journal import JudgeJournal
@@ -161,7 +161,7 @@ class Judge:
         if len(self._open) >= OPEN_MAX or self._open_bytes >= OPEN_BYTES_MAX:
             raise InvalidDecision(f"Task {decision.request_id} waits: {len(self._open)} are open.")
 
-    def _act(self, one: _OpenDecision, actions: Actions) -> None:
+    def _act(self, one: _OpenDecision, actions: JudgeActions) -> None:
         decision = one.machine.decision
         if self._open.get(decision.id) is not one:
             return  # only one machine may speak in a decision

@@ -18,8 +18,8 @@ from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
 from coordq.client.judge_files import create_key, read_key, write_judge_list
 from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.judge_streams import JudgeStreams
 from coordq.engine.redis_url import RedisURL
+from coordq.engine.verdicts.judge_streams import JudgeStreams
 from coordq.errors import Conflict, InvalidSetting
 from coordq.runtime.executor.loader import load
 from coordq.runtime.main_process import run_main
@@ -42,7 +42,7 @@ class JudgeSettings:
     group: str = "default"
     file: str | None = None
     consensus: str | None = None
-    operator_key: str | None = None
+    operator_public_key: str | None = None
     journal: str | None = None
     concurrency: int = 16
 
@@ -79,7 +79,7 @@ async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[A
             AsyncJudgesAPI(consensus, namespace).list,
             settings.group,
             file=settings.file,
-            operator_key=settings.operator_key,
+            operator_public_key=settings.operator_public_key,
             stale=True,  # a fresh read needs the right to write
         )
         found = await read_list()

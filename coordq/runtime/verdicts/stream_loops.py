@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from coordq.engine.judge_streams import JudgeStreams
+from coordq.engine.verdicts.judge_streams import JudgeStreams
 from coordq.errors import CoordqError
 
 RETRY_S: Final = 1.0

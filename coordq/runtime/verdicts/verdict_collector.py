@@ -19,8 +19,9 @@ from coordq.consensus.byzantine.judge_list import JudgeList
 from coordq.consensus.byzantine.judge_record import JudgeRecord, choose_judges
 from coordq.consensus.byzantine.messages import decision_id_of
 from coordq.consensus.byzantine.vote_tally import VoteTally
-from coordq.engine import keys, verdict_keys
-from coordq.engine.judge_streams import CLOSE, OPEN, WORKERS, JudgeStreams
+from coordq.engine import keys
+from coordq.engine.verdicts import verdict_keys
+from coordq.engine.verdicts.judge_streams import CLOSE, OPEN, WORKERS, JudgeStreams
 from coordq.errors import CoordqError, NoAgreement, UnrecognizedData
 from coordq.runtime.verdicts.stream_loops import BatchSender, read_or_pause
 from coordq.work.handlers.context import Context

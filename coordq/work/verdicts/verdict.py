@@ -65,7 +65,7 @@ class Verdict(JSONFields):
             task=decision.task,
             value=read_json(certificate.value or b""),
             view=certificate.view,
-            judges=decision.members,
+            judges=decision.judge_infos,
             signers=certificate.signers,
             dissent=dissent,
             warnings=decision.warnings,
@@ -132,7 +132,7 @@ class VerdictRequest:
             (decision.task == self.task, "is for another task"),
             (self.arguments in (None, decision.arguments), "is for other arguments"),
             (task_id in (None, decision.request_id), "is for another task id"),
-            (decision.mode == self.quorum.agree, "is for another form of agreement"),
+            (decision.mode == self.quorum.agree, "is for another mode of agreement"),
             (decision.faults >= (self.quorum.faults or judge_list.faults), "has too few judges"),
             (is_answer(certificate.value), "has no answer"),
         ):

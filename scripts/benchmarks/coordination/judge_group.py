@@ -20,10 +20,11 @@ from coordq.consensus.byzantine.encoding import canonical_json
 from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
 from coordq.consensus.byzantine.messages import decision_id_of
 from coordq.consensus.byzantine.vote_tally import VoteTally
-from coordq.engine import keys, verdict_keys
+from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
-from coordq.engine.judge_acl import judge_acl
-from coordq.engine.judge_streams import OPEN, WORKERS, JudgeStreams
+from coordq.engine.verdicts import verdict_keys
+from coordq.engine.verdicts.judge_acl import judge_acl
+from coordq.engine.verdicts.judge_streams import OPEN, WORKERS, JudgeStreams
 from coordq.work.verdicts.verdict import VerdictRequest
 
 AGENTS = """

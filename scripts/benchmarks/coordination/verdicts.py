@@ -16,7 +16,7 @@ from benchmarks.coordination.judge_group import JudgeGroup
 from benchmarks.redis_server import BenchmarkServer
 from coordq import Quorum, clock
 from coordq.consensus.byzantine.messages import decision_id_of
-from coordq.engine import verdict_keys
+from coordq.engine.verdicts import verdict_keys
 
 FORMS: Final[tuple[Literal["equal", "judge"], ...]] = ("equal", "judge")
 TEXT: Final = "x" * 100

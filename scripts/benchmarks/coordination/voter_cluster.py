@@ -94,10 +94,10 @@ class VoterCluster:
             for _ in range(self.size):
                 self.start_spare()
             if self._formed:
-                from coordq.engine.consensus.voter_group import form_group
+                from coordq.engine.consensus.voter_group import form_store
 
                 with ThreadPoolExecutor(1) as thread:  # the caller may be in an event loop
-                    thread.submit(asyncio.run, form_group(self._store_url(), timeout_s=60)).result()
+                    thread.submit(asyncio.run, form_store(self._store_url(), timeout_s=60)).result()
         except BaseException:
             self._stack.close()
             raise

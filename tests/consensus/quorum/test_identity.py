@@ -1,4 +1,4 @@
-"""Tests how a group is formed and found, and which servers may vote."""
+"""Tests how a store is formed and found, and which servers may vote."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from coordq.consensus.voter_configuration import Voter, VoterConfiguration
-from coordq.engine.consensus.voter_group import form_group
+from coordq.engine.consensus.voter_group import form_store
 from coordq.errors import (
     InvalidOption,
     InvalidURL,
@@ -32,7 +32,7 @@ def test_only_an_operator_forms_a_group_and_only_of_all_servers(voters: Voters) 
         voters.form(0, 1, f"localhost:{voters.servers[0].port}")
     voters.kill(2)
     with pytest.raises(NoMajority, match="does not answer"):
-        voters.run(form_group(voters.url(0, 1, 2), timeout_s=SHORT_S))
+        voters.run(form_store(voters.url(0, 1, 2), timeout_s=SHORT_S))
     assert not voters.run(voters.store(0, 1, 2).status(timeout_s=LONG_S)).has_majority
 
 
@@ -41,7 +41,7 @@ def test_operators_who_race_form_one_group(voters: Voters) -> None:
     voters.start(3)
     orders = [(0, 1, 2), (2, 1, 0), (1, 2, 0)]
 
-    formed = voters.together(*(form_group(voters.url(*each), timeout_s=LONG_S) for each in orders))
+    formed = voters.together(*(form_store(voters.url(*each), timeout_s=LONG_S) for each in orders))
 
     assert len({each.group for each in formed}) == 1
     assert voters.states(voters.store(0)) == dict.fromkeys(range(3), "voting")
@@ -76,7 +76,7 @@ def test_voters_that_forgot_never_count_again(voters: Voters) -> None:
 
 
 def test_a_client_stays_with_its_group(voters: Voters) -> None:
-    """In a new group at the same addresses, versions start again."""
+    """In a new store at the same addresses, versions start again."""
     store = voters.group()
     for server in voters.servers:
         server.ask("FLUSHALL")
@@ -109,17 +109,17 @@ def test_no_url_makes_the_quorum_smaller(voters: Voters) -> None:
 
 
 def test_two_groups_do_not_mix(voters: Voters) -> None:
-    """An address in an old URL may belong to another group by now."""
+    """An address in an old URL may belong to another store by now."""
     store = voters.group(spares=3)
     voters.form(3, 4, 5)
     voters.run(write(store, "k"))
 
     assert voters.read(voters.store(3, 0, 1), "k").version == 1
-    with pytest.raises(InvalidURL, match="different groups"):
+    with pytest.raises(InvalidURL, match="different stores"):
         voters.read(voters.store(0, 3), "k")
-    with pytest.raises(Refused, match="different groups"):
+    with pytest.raises(Refused, match="different stores"):
         voters.form(0, 1, 3)
-    with pytest.raises(Refused, match="another group"):
+    with pytest.raises(Refused, match="another store"):
         voters.run(store.add_voter(voters.addresses[3], timeout_s=LONG_S))
 
 
@@ -134,7 +134,7 @@ def test_two_groups_do_not_mix(voters: Voters) -> None:
     ],
 )
 def test_a_server_that_could_forget_does_not_vote(voters: Voters, command: str) -> None:
-    """One such voter is left out, also by clients that are connected; two stop the group."""
+    """One such voter is left out, also by clients that are connected; two stop the store."""
     store, setting = voters.group(), command.removeprefix("CONFIG SET ").split()[0]
     voters.servers[0].ask(*command.split())
 

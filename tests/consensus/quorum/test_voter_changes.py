@@ -13,7 +13,7 @@ import pytest
 from coordq.consensus.register import RegisterWrite
 from coordq.consensus.store import VALUE_BYTES_MAX
 from coordq.engine.consensus.proposer import PAGE_SIZE
-from coordq.engine.consensus.voter_group import form_group
+from coordq.engine.consensus.voter_group import form_store
 from coordq.errors import CoordqError, NoMajority, Refused
 from tests.consensus.quorum.voters import LONG_S, SHORT_S, Voters, script_sha, write
 from tests.waiting import wait_until, wait_until_async
@@ -193,9 +193,9 @@ def test_bad_input_changes_nothing(voters: Voters) -> None:
     alias, wait = f"localhost:{voters.servers[0].port}", LONG_S
     large = RegisterWrite(bytes(VALUE_BYTES_MAX + 1), 0, b"12345678")
     cases: list[tuple[Coroutine[Any, Any, Any], str, str]] = [
-        (form_group(voters.url(0, 1), timeout_s=wait), "invalid-option", "would have 2"),
-        (form_group(voters.url(*range(8)), timeout_s=wait), "invalid-option", "would have 8"),
-        (form_group(voters.url(0, 1, 7), timeout_s=wait), "refused", "has a group already"),
+        (form_store(voters.url(0, 1), timeout_s=wait), "invalid-option", "would have 2"),
+        (form_store(voters.url(*range(8)), timeout_s=wait), "invalid-option", "would have 8"),
+        (form_store(voters.url(0, 1, 7), timeout_s=wait), "refused", "is a store already"),
         (store.add_voter(at[7], timeout_s=wait), "invalid-option", "would have 8"),
         (store.add_voter("a,b", timeout_s=wait), "invalid-url", "not the address"),
         (store.replace_voter(at[5], "a:0", timeout_s=wait), "invalid-url", "not the address"),

@@ -15,7 +15,7 @@ from coordq.engine import scripts
 from coordq.engine.consensus import voter_keys
 from coordq.engine.consensus.quorum_store import QuorumStore
 from coordq.engine.consensus.store_url import StoreURL
-from coordq.engine.consensus.voter_group import form_group
+from coordq.engine.consensus.voter_group import form_store
 from tests.proxy import LossyProxy
 from tests.servers import Server
 
@@ -77,7 +77,7 @@ class Voters:
         return StoreURL("quorum", tuple(addresses))
 
     def form(self, *which: int | str) -> VoterConfiguration:
-        return self.run(form_group(self.url(*which), timeout_s=LONG_S))
+        return self.run(form_store(self.url(*which), timeout_s=LONG_S))
 
     def store(self, *which: int | str) -> QuorumStore:
         return self.open(self.url(*which))
@@ -88,7 +88,7 @@ class Voters:
         return store
 
     def group(self, size: int = 3, *, spares: int = 0, proxied: bool = False) -> QuorumStore:
-        """Starts and forms a group; returns a client that is connected to all of it."""
+        """Starts and forms a store; returns a client that is connected to all of it."""
         self.start(size + spares, proxied=proxied)
         self.form(*range(size))
         store = self.store(*range(size))

@@ -18,7 +18,7 @@ from coordq.client.consensus import arguments
 from coordq.client.consensus.configured_url import configured_url
 from coordq.client.consensus.election import Election, LeaderLease
 from coordq.client.consensus.register_scope import ConflictRetries, internal_prefix
-from coordq.client.consensus.registry import Registry
+from coordq.client.consensus.registry import ReplicatedRegistry
 from coordq.client.consensus.store_connections import ScopeAddress, StoreConnections
 from coordq.consensus.election import LeaderInfo
 from coordq.consensus.registry import RegistryEntry
@@ -42,8 +42,10 @@ class AsyncConsensusGroup:
     def __init__(self, runner: AsyncConsensusRunner, address: ScopeAddress) -> None:
         self._runner, self._address = runner, address
 
-    async def _on_registry(self, work: Callable[[Registry], Coroutine[Any, Any, R]]) -> R:
-        return await self._runner.run(lambda stores: work(Registry(stores.scope(self._address))))
+    async def _on_registry(self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]) -> R:
+        return await self._runner.run(
+            lambda stores: work(ReplicatedRegistry(stores.scope(self._address)))
+        )
 
     async def _on_store(
         self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, R]]
@@ -189,7 +191,9 @@ class AsyncConsensusGroup:
             version = first.version
             yield first
         while (left_s := deadline - clock.monotonic()) > 0:
-            wait = partial(Registry.wait_for_change, key=key, version=version, timeout_s=left_s)
+            wait = partial(
+                ReplicatedRegistry.wait_for_change, key=key, version=version, timeout_s=left_s
+            )
             if (entry := await self._on_registry(wait)) is not None:
                 version = entry.version
                 yield entry

@@ -1,4 +1,4 @@
-"""`client.gossip`: who is alive, and small news, from member to member without Redis."""
+"""`client.gossip`: who is alive, and small messages, from member to member without Redis."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class AsyncGossipAPI:
 def connect_gossip_async(
     seeds: str | None = None, *, namespace: str | None = None
 ) -> AsyncGossipAPI:
-    """Returns what `client.gossip` is, also while Redis is down. It joins on first use.
+    """Returns the API of `client.gossip`, also while Redis is down. It joins on first use.
 
     seeds: HOST:PORT,HOST:PORT. Default: COORDQ_GOSSIP, or those that the Redis of COORDQ_URL knows.
     namespace: default: `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main", as for `connect`.

@@ -32,7 +32,7 @@ class AsyncJudgesAPI:
 
     Arguments that the methods share:
 
-    key: the file with the operator's private key. Raises InvalidKey for another.
+    key: the file with the operator's private key. Raises InvalidSigningKey for another.
     group: each group has its own list.
     file: where the list is. Default: COORDQ_JUDGES_FILE, and without that the consensus store.
 
@@ -52,12 +52,12 @@ class AsyncJudgesAPI:
         group: str = "default",
         *,
         file: str | Path | None = None,
-        operator_key: str | None = None,
+        operator_public_key: str | None = None,
         stale: bool = False,
     ) -> JudgeList:
         """Returns the latest list. Raises JudgeNotFound if there is none.
 
-        operator_key: the public key that must have signed it. Default: COORDQ_OPERATOR_PUBLIC_KEY.
+        operator_public_key: must have signed the list. Default: COORDQ_OPERATOR_PUBLIC_KEY.
             Without both a file is trusted. The store is not, as any worker can write there: that
             raises InvalidSetting, unless this client has checked or changed the list before.
         stale: one voter of the store is enough; it returns the newest list seen so far.
@@ -75,13 +75,13 @@ class AsyncJudgesAPI:
                 raise _no_place() from None
             if stale and known and (found is None or found.version < known.version):
                 found = known
-            if found and not (known or operator_key or settings.get("OPERATOR_PUBLIC_KEY")):
+            if found and not (known or operator_public_key or settings.get("OPERATOR_PUBLIC_KEY")):
                 raise InvalidSetting(
                     "Whoever can write to the consensus store can put a list of judges there. Set "
                     "COORDQ_OPERATOR_PUBLIC_KEY to what `coordq judges key operator.key --show` "
                     "prints for the operator."
                 )
-        return self._remember(path, self._check(found, group, known, operator_key))
+        return self._remember(path, self._check(found, group, known, operator_public_key))
 
     async def create(
         self,
@@ -103,7 +103,7 @@ class AsyncJudgesAPI:
         )
 
         def keep_or_create(found: JudgeList | None) -> JudgeList:
-            for name in ("operator_key", "faults", "work_bits"):
+            for name in ("operator_public_key", "faults", "work_bits"):
                 if found and getattr(found, name) != getattr(new, name):
                     raise Conflict(
                         f"There is a list of judges already, with {name}={getattr(found, name)}. "
@@ -213,7 +213,7 @@ class AsyncJudgesAPI:
         found: JudgeList | None,
         group: str,
         known: JudgeList | None,
-        operator_key: str | None = None,
+        operator_public_key: str | None = None,
     ) -> JudgeList:
         if found is None:
             raise JudgeNotFound(
@@ -224,7 +224,11 @@ class AsyncJudgesAPI:
                 f"The list of judges is for the group {found.group!r} in {found.namespace!r}, not "
                 f"for {group!r} in {self._namespace!r}. Name its group and namespace."
             )
-        trusted = settings.get("OPERATOR_PUBLIC_KEY") if operator_key is None else operator_key
+        trusted = (
+            settings.get("OPERATOR_PUBLIC_KEY")
+            if operator_public_key is None
+            else operator_public_key
+        )
         if trusted is not None:
             check_public_key(trusted, of="the operator")
             found.check_signature(trusted)

@@ -16,7 +16,7 @@ from coordq.client.consensus import arguments
 from coordq.client.consensus.configured_url import configured_url
 from coordq.client.consensus.election import Election, LeaderLease
 from coordq.client.consensus.register_scope import ConflictRetries, internal_prefix
-from coordq.client.consensus.registry import Registry
+from coordq.client.consensus.registry import ReplicatedRegistry
 from coordq.client.consensus.store_connections import ScopeAddress, StoreConnections
 from coordq.client.sync_api.concurrency import sleep
 from coordq.client.sync_api.coordination.consensus_log import ConsensusLog
@@ -44,8 +44,10 @@ class ConsensusGroup:
     def __init__(self, runner: ConsensusRunner, address: ScopeAddress) -> None:
         self._runner, self._address = runner, address
 
-    def _on_registry(self, work: Callable[[Registry], Coroutine[Any, Any, R]]) -> R:
-        return self._runner.run(lambda stores: work(Registry(stores.scope(self._address))))
+    def _on_registry(self, work: Callable[[ReplicatedRegistry], Coroutine[Any, Any, R]]) -> R:
+        return self._runner.run(
+            lambda stores: work(ReplicatedRegistry(stores.scope(self._address)))
+        )
 
     def _on_store(self, work: Callable[[ConsensusStoreProtocol], Coroutine[Any, Any, R]]) -> R:
         return self._runner.run(lambda stores: work(stores.scope(self._address).store))
@@ -187,7 +189,9 @@ class ConsensusGroup:
             version = first.version
             yield first
         while (left_s := deadline - clock.monotonic()) > 0:
-            wait = partial(Registry.wait_for_change, key=key, version=version, timeout_s=left_s)
+            wait = partial(
+                ReplicatedRegistry.wait_for_change, key=key, version=version, timeout_s=left_s
+            )
             if (entry := self._on_registry(wait)) is not None:
                 version = entry.version
                 yield entry

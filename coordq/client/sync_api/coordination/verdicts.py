@@ -16,8 +16,9 @@ from coordq.client.sync_api.base import APIBase
 from coordq.consensus.byzantine.evidence import Evidence
 from coordq.consensus.byzantine.judge_list import JudgeList
 from coordq.consensus.byzantine.judge_record import JudgeRecord, choose_judges
-from coordq.engine import keys, verdict_keys
+from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
+from coordq.engine.verdicts import verdict_keys
 from coordq.errors import Conflict, InvalidCertificate, InvalidEvidence, UnrecognizedData
 from coordq.json_fields import read_json
 from coordq.names import check_name

@@ -82,7 +82,6 @@ def _fields(advice: ConsensusAdvice) -> Fields:
         fields += [
             (deciders, format_number(advice.voters)),
             ("quorum", format_number(advice.quorum)),
-            ("observers", format_number(advice.observers)),
         ]
     failures = "false or missing judges" if advice.faults == "byzantine" else "crashed voters"
     if not advice.voters:

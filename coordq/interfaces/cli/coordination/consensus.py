@@ -16,7 +16,7 @@ SECTIONS: Final[Sections] = {
             _VOTERS, "Run three voters on this machine for development, and print their address."
         ),
         "up": CommandSpec(_VOTERS, "Run one voter on this machine, until Ctrl-C or SIGTERM."),
-        "init": CommandSpec(_VOTERS, "Make a group of the empty voters in a quorum:// address."),
+        "init": CommandSpec(_VOTERS, "Make a store of the empty voters in a quorum:// address."),
     },
     "The voters of a store": {
         "status": CommandSpec(

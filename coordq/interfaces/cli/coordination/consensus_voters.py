@@ -1,4 +1,4 @@
-"""`coordq consensus up`, `init` and `dev`: run voters, and make a group of them."""
+"""`coordq consensus up`, `init` and `dev`: run voters, and make a store of them."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ FORM_TIMEOUT_S: Final = 60
 _CHECK_EVERY_S: Final = 0.2
 _DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
 _EMPTY: Final = (
-    "This voter is empty, and does not vote until a group takes it in.",
-    "  For a new group, start all its voters, then run once: coordq consensus init",
+    "This voter is empty, and does not vote until it is added to a store.",
+    "  For a new store, start all its voters, then run once: coordq consensus init",
     "  If it has lost its data:   coordq consensus replace {address} {address}",
     "  In place of another voter: coordq consensus replace OLD {address}",
 )
@@ -82,14 +82,14 @@ def up_command(cli: GlobalOptions, *, bind: str, data_dir: Path | None) -> None:
 @consensus_option
 @timeout_option(FORM_TIMEOUT_S)
 def init_command(cli: GlobalOptions, *, timeout: float) -> None:
-    """Make a group of the empty voters in a quorum:// address.
+    """Make a store of the empty voters in a quorum:// address.
 
     It waits until all of them answer. Run it once; repeating it changes nothing.
     """
     url = _quorum_url(required_consensus_url(cli))
-    voters = _form_group(url, timeout)
+    voters = _form_store(url, timeout)
     shown = url.with_addresses(voters).shown
-    cli.print({"url": shown, "voters": voters}, f"{shown} is a group of {len(voters)} voters")
+    cli.print({"url": shown, "voters": voters}, f"{shown} is a store of {len(voters)} voters")
 
 
 @click.command("dev", cls=CLICommand)
@@ -120,7 +120,7 @@ def dev_command(cli: GlobalOptions, *, port: int | None, data_dir: Path | None) 
         if not ports_file.exists():
             ports_file.write_text(" ".join(map(str, ports)))
         try:
-            _form_group(_quorum_url(url), FORM_TIMEOUT_S)
+            _form_store(_quorum_url(url), FORM_TIMEOUT_S)
         except Refused as error:  # a voter has lost its data; replacing it needs all running
             print_text(str(error), err=True)
         pids = [voter.pid for voter in voters]
@@ -135,7 +135,7 @@ def dev_command(cli: GlobalOptions, *, port: int | None, data_dir: Path | None) 
 
 
 def _dev_ports(file: Path, first: int | None) -> list[int]:
-    """Returns the ports of the last start, which the group has stored, or else new ones."""
+    """Returns the ports of the last start, which the voters have stored, or else new ones."""
     if file.exists():
         words = file.read_text(errors="replace").split()
         ports = [int(word) for word in words if word.isdecimal()]
@@ -166,13 +166,13 @@ def _quorum_url(text: str) -> StoreURL:
     return url
 
 
-def _form_group(url: StoreURL, timeout_s: float) -> list[str]:
-    """Makes a group unless there is one; returns the addresses of its voters."""
+def _form_store(url: StoreURL, timeout_s: float) -> list[str]:
+    """Makes a store unless there is one; returns the addresses of its voters."""
     import asyncio
 
-    from coordq.engine.consensus.voter_group import form_group
+    from coordq.engine.consensus.voter_group import form_store
 
-    return [voter.address for voter in asyncio.run(form_group(url, timeout_s=timeout_s)).voters]
+    return [voter.address for voter in asyncio.run(form_store(url, timeout_s=timeout_s)).voters]
 
 
 def _watch(voters: list[VoterProcess]) -> None:

@@ -33,7 +33,7 @@ _seeds_option = option(
 
 @click.group("gossip", cls=CLIGroup)
 def gossip_command(_cli: GlobalOptions) -> None:
-    """See who is alive and spread small news, without Redis.
+    """See who is alive and spread small messages, without Redis.
 
     The commands join as a member while they run. They need the key of the others, in
     COORDQ_GOSSIP_KEY or in the file COORDQ_GOSSIP_KEY_FILE.

@@ -43,7 +43,7 @@ _place_options = option_group(
 _read_options = option_group(
     _place_options,
     option(
-        "--operator-key PUBLIC_KEY",
+        "--operator-public-key KEY",
         "Refuse a list that another key signed, also COORDQ_OPERATOR_PUBLIC_KEY.",
     ),
 )
@@ -165,7 +165,7 @@ def judges_list(cli: GlobalOptions, **options: Any) -> None:
     from coordq.consensus.diversity import diversity_warnings
 
     judges = _judges(cli).list(**options)
-    cli.print(judges, _summary(judges), f"Signed by {judges.operator_key}")
+    cli.print(judges, _summary(judges), f"Signed by {judges.operator_public_key}")
     if not cli.json:
         print_table(_COLUMNS, _rows(judges.judges), empty="There are no judges.")
         for warning in diversity_warnings(judges.active):
@@ -274,16 +274,16 @@ def _print_certificate(cli: GlobalOptions, certificate: Certificate) -> None:
 
 
 def _trusted_list(
-    cli: GlobalOptions, *, group: str, file: str | None, operator_key: str | None
+    cli: GlobalOptions, *, group: str, file: str | None, operator_public_key: str | None
 ) -> JudgeList:
     """Returns the list. A file may be of any namespace and group: outsiders use it too."""
     from coordq.client.judge_files import read_judge_list
 
-    if operator_key is None:
-        operator_key = settings.get("OPERATOR_PUBLIC_KEY")
+    if operator_public_key is None:
+        operator_public_key = settings.get("OPERATOR_PUBLIC_KEY")
     if path := file or settings.get("JUDGES_FILE"):
-        return read_judge_list(path, operator_key)
-    return _judges(cli).list(group, operator_key=operator_key)
+        return read_judge_list(path, operator_public_key)
+    return _judges(cli).list(group, operator_public_key=operator_public_key)
 
 
 def _read(file: IO[bytes]) -> bytes:

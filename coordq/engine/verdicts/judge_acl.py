@@ -5,7 +5,8 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Final
 
-from coordq.engine import keys, verdict_keys
+from coordq.engine import keys
+from coordq.engine.verdicts import verdict_keys
 from coordq.errors import ServerTooOld
 from coordq.names import check_name
 

@@ -1,4 +1,4 @@
-"""The Redis keys of verdicts, on shard 0; see `keys.py`. No name contains a slash."""
+"""The Redis keys of verdicts, on shard 0; see `engine/keys.py`. No name contains a slash."""
 
 from __future__ import annotations
 

@@ -13,9 +13,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq import clock
-from coordq.engine import keys, verdict_keys
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.schema import read_time
+from coordq.engine.verdicts import verdict_keys
 from coordq.errors import RedisAccessDenied, UnrecognizedData
 
 WORKERS: Final = ""

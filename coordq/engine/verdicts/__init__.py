@@ -1,0 +1,1 @@
+"""What verdicts need of Redis: their keys, the streams of judges, and a judge's user."""
