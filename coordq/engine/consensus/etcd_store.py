@@ -8,20 +8,19 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.consensus.register import KEPT_WRITE_IDS, Register, RegisterWrite
 from coordq.consensus.store import ConsensusStatus, WriteResult, check_value_size
+from coordq.engine.consensus.bounded_table import remember
 from coordq.engine.consensus.etcd_endpoints import RETRY_PAUSE_S, EtcdEndpoints
 from coordq.engine.consensus.etcd_http import EtcdJSON, EtcdRequestFailed, parse_reply
 from coordq.engine.consensus.etcd_members import EtcdMembers
 from coordq.engine.consensus.store_url import StoreURL
 from coordq.errors import CoordqError, NoMajority, OutcomeUnknown, StoreFull
 
-K = TypeVar("K")
-V = TypeVar("V")
 PREFIX: Final = b"coordq/"
 PAGE_KEYS: Final = 1000
 REMEMBERED_MAX: Final = 4096
@@ -87,7 +86,12 @@ class EtcdStore:
         return self._seen(key, register, int(pair.get("mod_revision", 0)))
 
     def _seen(self, key: str, register: Register, revision: int) -> _StoredRegister:
-        _remember(self._last_seen, key, _StoredRegister(replace(register, value=None), revision))
+        remember(
+            self._last_seen,
+            key,
+            _StoredRegister(replace(register, value=None), revision),
+            REMEMBERED_MAX,
+        )
         return _StoredRegister(register, revision)
 
     async def compare_and_set(
@@ -108,7 +112,7 @@ class EtcdStore:
             raise _outcome_unknown(key, error.message) from None
         finally:
             if sent:
-                _remember(self._unconfirmed, name, None)
+                remember(self._unconfirmed, name, None, REMEMBERED_MAX)
         outcome = write.outcome(register)
         if outcome == "unknown" and (sent or repeated):
             raise _outcome_unknown(key, f"{KEPT_WRITE_IDS} or more writes have followed it.")
@@ -191,7 +195,12 @@ class EtcdStore:
         ask_at, answer = self._member_checks.get(address, (0.0, True))
         if clock.monotonic() < ask_at:
             return answer
-        _remember(self._member_checks, address, (clock.monotonic() + WATCH_CHECK_S, answer))
+        remember(
+            self._member_checks,
+            address,
+            (clock.monotonic() + WATCH_CHECK_S, answer),
+            REMEMBERED_MAX,
+        )
         request = {"key": _encode_key(""), "serializable": True}
         try:
             async with asyncio.timeout(WATCH_CHECK_S):
@@ -261,14 +270,6 @@ class EtcdStore:
 
 def _encode_key(key: str) -> str:
     return b64encode(PREFIX + key.encode()).decode()
-
-
-def _remember(table: dict[K, V], key: K, value: V) -> None:
-    """Sets an entry, and drops the oldest one of a full table."""
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > REMEMBERED_MAX:
-        del table[next(iter(table))]
 
 
 def _outcome_unknown(key: str, why: str) -> OutcomeUnknown:

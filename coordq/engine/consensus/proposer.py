@@ -8,7 +8,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from coordq.clock import monotonic
@@ -18,11 +18,11 @@ from coordq.consensus.register import Register, RegisterWrite
 from coordq.consensus.store import WriteResult
 from coordq.consensus.voter_configuration import VoterConfiguration
 from coordq.engine.consensus import voter_keys
+from coordq.engine.consensus.bounded_table import remember
 from coordq.engine.consensus.voter_group import VoterGroup
 from coordq.engine.consensus.voter_round import VoterRound
 from coordq.errors import CoordqError, OutcomeUnknown
 
-T = TypeVar("T")
 PAGE_SIZE: Final = 128
 CALLS_AT_ONCE: Final = 64
 """More calls wait their turn. Thousands at once would all time out, and all be sent again."""
@@ -137,7 +137,7 @@ class Proposer:
         return WriteResult(outcome == "written", register)
 
     def _outcome_unknown(self, name: bytes, write: RegisterWrite, why: str) -> OutcomeUnknown:
-        _remember(self._unconfirmed, write.id, None)
+        remember(self._unconfirmed, write.id, None, REMEMBERED_MAX)
         key = voter_keys.key_of(name)
         return OutcomeUnknown(
             f"The write to {key!r} was not confirmed, and may take effect: read it back. {why}",
@@ -238,7 +238,12 @@ class Proposer:
             round_trips = CONTENDED_PAUSE_ROUND_TRIPS if is_contended else PROMISE_ROUND_TRIPS
             until = monotonic() + group.random_pause_s(round_trips)
             header = Register(None, register.version, register.write_ids)
-            _remember(self._promises, name, _Promise(successor, header, is_contended, until))
+            remember(
+                self._promises,
+                name,
+                _Promise(successor, header, is_contended, until),
+                REMEMBERED_MAX,
+            )
         return register
 
     def _announce(self, name: bytes, committed: Register, states: AcceptorStates) -> None:
@@ -270,9 +275,3 @@ class Proposer:
             if len(names) < PAGE_SIZE:
                 return
             start = b"(" + names[-1]
-
-
-def _remember(table: dict[bytes, T], key: bytes, value: T) -> None:
-    table[key] = value
-    if len(table) > REMEMBERED_MAX:
-        del table[next(iter(table))]

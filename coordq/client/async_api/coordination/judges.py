@@ -72,7 +72,7 @@ class AsyncJudgesAPI:
             try:
                 found = _decode((await self._registry.get(register, stale=stale)).value)
             except NoConsensusStore:
-                raise _no_place() from None
+                raise _no_file_or_store_error() from None
             if stale and known and (found is None or found.version < known.version):
                 found = known
             if found and not (known or operator_public_key or settings.get("OPERATOR_PUBLIC_KEY")):
@@ -187,12 +187,12 @@ class AsyncJudgesAPI:
         path, operator = _path(file), await run_in_thread(lambda: read_key(key))
         known = self._latest.get((path, check_name("group", group)))
 
-        def change_own(found: JudgeList | None) -> JudgeList:
+        def change_as_operator(found: JudgeList | None) -> JudgeList:
             old = self._check(found, group, known)
             old.check_operator(operator)  # also if nothing changes: the result is trusted
             return change(old, operator)
 
-        return await self._commit(path, group, change_own)
+        return await self._commit(path, group, change_as_operator)
 
     async def _commit(
         self, path: str, group: str, change: Callable[[JudgeList | None], JudgeList]
@@ -205,7 +205,7 @@ class AsyncJudgesAPI:
                 _register(group), lambda stored: change(_decode(stored)).to_json()
             )
         except NoConsensusStore:
-            raise _no_place() from None
+            raise _no_file_or_store_error() from None
         return self._remember(path, JudgeList.decode(canonical_json(entry.value)))
 
     def _check(
@@ -254,7 +254,7 @@ def _decode(stored: Any) -> JudgeList | None:
     return None if stored is None else JudgeList.decode(canonical_json(stored))
 
 
-def _no_place() -> NoConsensusStore:
+def _no_file_or_store_error() -> NoConsensusStore:
     return NoConsensusStore(
         "The list of judges needs a file or a consensus store. "
         "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker."
