@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq.errors import StaleEpoch
+from coordq.fleet.election import publish_epoch
 from coordq.work.claim import Claim
 from coordq.work.heartbeat import reclaim_expired
 from tests.work.shard_client import ShardClient
@@ -191,7 +192,7 @@ def test_a_former_leader_reclaims_nothing(shard: ShardClient) -> None:
     """Its information is old; workers and the new leader reclaim."""
     shard.enqueue()
     shard.expire_leases(shard.claim_only())
-    shard.execute("SET", shard.key("epoch"), 8)
+    shard.run(publish_epoch(0, 8))
     before = shard.dump()
 
     with pytest.raises(StaleEpoch):

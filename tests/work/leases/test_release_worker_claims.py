@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq.errors import StaleEpoch
+from coordq.fleet.election import publish_epoch
 from coordq.work.heartbeat import release_worker_claims
 from tests.work.shard_client import ShardClient, task_requests
 
@@ -80,7 +81,7 @@ def test_a_former_leader_releases_nothing(shard: ShardClient) -> None:
     """It changes nothing else either."""
     shard.enqueue()
     shard.claim_only()
-    shard.execute("SET", shard.key("epoch"), 8)
+    shard.run(publish_epoch(0, 8))
     before = shard.dump()
 
     with pytest.raises(StaleEpoch):

@@ -9,6 +9,7 @@ import pytest
 
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import QueueFull, ReadOnly, StaleEpoch
+from coordq.fleet.election import publish_epoch
 from coordq.work.schedules import store
 from coordq.work.task import TaskState
 from tests.work.schedule_client import ScheduleClient
@@ -166,7 +167,7 @@ def test_a_key_of_another_type_leaves_nothing_half_done(
     schedule_client.add()
     due = schedule_client.make_due()
     shard.execute("SET", shard.key("ready:default:2job"), "junk")
-    shard.execute("SET", shard.key("epoch"), schedule_client.epoch)
+    shard.run(publish_epoch(0, schedule_client.epoch))
     before = schedule_client.dump()
 
     with pytest.raises(Exception, match="did not write"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq.errors import StaleEpoch
+from coordq.fleet.election import publish_epoch
 from coordq.work.cleanup import ScanCursor, TaskCleanupPage, cleanup
 from tests.work.shard_client import ShardClient, task_requests
 
@@ -125,7 +126,7 @@ def test_a_former_leader_deletes_nothing(shard: ShardClient) -> None:
     """Its retention may differ from the new leader's."""
     (task_id,) = make_dead_letters(shard, 1)
     age(shard, task_id, by_ms=2 * DAY_MS)
-    shard.execute("SET", shard.key("epoch"), 8)
+    shard.run(publish_epoch(0, 8))
     before = shard.dump()
 
     with pytest.raises(StaleEpoch):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coordq.errors import StaleEpoch
+from coordq.fleet.election import publish_epoch
 from coordq.work.promote import PromoteResult, promote_due
 from tests.work.shard_client import ShardClient
 
@@ -52,7 +53,7 @@ def test_many_due_tasks_take_several_calls(shard: ShardClient) -> None:
 def test_a_former_leader_promotes_nothing(shard: ShardClient) -> None:
     """The new leader does, and so does every claim."""
     shard.make_due(shard.enqueue(delay=60))
-    shard.execute("SET", shard.key("epoch"), 8)
+    shard.run(publish_epoch(0, 8))
     before = shard.dump()
 
     with pytest.raises(StaleEpoch):
