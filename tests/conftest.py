@@ -9,6 +9,8 @@ after the other.
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 import logging
 import os
 import secrets
@@ -66,6 +68,16 @@ def _scheduling_scope(test: str) -> str:
     """The folder or file whose tests run in the same process as `test`."""
     file = test.partition("::")[0]
     return "tests/chaos" if file.startswith("tests/chaos/") else file
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Runs a test that is a coroutine function on an event loop of its own."""
+    if not inspect.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    wanted = inspect.signature(pyfuncitem.obj).parameters
+    asyncio.run(pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in wanted}))
+    return True
 
 
 @pytest.fixture(autouse=True, scope="session")

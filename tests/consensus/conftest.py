@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 import coordq
-from tests.client.conftest import pytest_pyfunc_call  # noqa: F401 - runs async tests
 from tests.consensus.stores import require_etcd, start_cluster
 
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -38,16 +36,6 @@ def start_cluster(kind: str, size: int = 3, **options: Any) -> Any:
         return VoterCluster(size, **options)
     require_etcd()
     return EtcdCluster(size, **{"election_ms": 500, **options})
-
-
-def in_event_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Lets pytest run an async test."""
-
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        asyncio.run(test(**fixtures))
-
-    return run
 
 
 @asynccontextmanager

@@ -158,6 +158,20 @@ async def test_a_candidate_back_from_a_cut_does_not_unseat_the_leader(
         await ann.resign()
 
 
+async def test_a_candidate_asks_again_when_a_renewal_is_overdue(
+    store_url: str, namespace: str
+) -> None:
+    """A leader that dies within a renewal announces nothing; the wait starts when it is seen."""
+    async with two_links(store_url, namespace) as (a, b):
+        await a.scope.write("leader/job", LeaderInfo("ann", 1, 60.0, 0, "a").encode(), 0)
+        campaign = asyncio.create_task(Election(b.scope, "job", holder="bob", lease_s=3).campaign())
+        await wait_until_async(lambda: b.waits_s)
+
+        assert b.waits_s[0] < 21
+        assert campaign.cancel()
+        await asyncio.wait([campaign])
+
+
 async def test_an_unconfirmed_win_is_recognized(store_url: str, namespace: str) -> None:
     """The candidate does not wait an hour for itself; nor when it needs a higher epoch."""
     async with two_links(store_url, namespace) as (a, _):

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import shlex
 import shutil
+import socket
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
@@ -20,14 +21,14 @@ from benchmarks.coordination.ports import reserve_ports
 from chaos.system import process_tree
 from coordq import errors
 from coordq.consensus.store import ConsensusStoreProtocol
-from coordq.engine.consensus.etcd_endpoints import REQUEST_TIMEOUT_MIN_S
+from coordq.engine.consensus.etcd_endpoints import REQUEST_TIMEOUT_MIN_S, EtcdEndpoints
+from coordq.engine.consensus.etcd_http import EtcdRequestFailed
 from coordq.engine.consensus.etcd_store import PAGE_KEYS
 from coordq.engine.consensus.store_url import parse_store_url
 from tests.consensus.stores import (
     FULL,
     LONG_S,
     SHORT_S,
-    in_event_loop,
     new_write,
     opened,
     put,
@@ -53,7 +54,6 @@ def b64(text: str) -> str:
     return b64encode(text.encode()).decode()
 
 
-@in_event_loop
 async def test_a_fresh_read_goes_through_the_raft_log(etcd: EtcdCluster, namespace: str) -> None:
     """A stale one does not, and neither makes a revision that would fill the database."""
     async with opened(etcd.url) as store:
@@ -68,7 +68,6 @@ async def test_a_fresh_read_goes_through_the_raft_log(etcd: EtcdCluster, namespa
             assert after["header"]["revision"] == before["header"]["revision"]
 
 
-@in_event_loop
 async def test_a_change_arrives_by_a_watch(etcd: EtcdCluster, namespace: str) -> None:
     """It arrives although the replies to all further reads are lost."""
     proxy = etcd.proxies[0]
@@ -88,7 +87,6 @@ async def test_a_change_arrives_by_a_watch(etcd: EtcdCluster, namespace: str) ->
         await wait_until_async(is_pushed)
 
 
-@in_event_loop
 async def test_the_timeout_follows_a_slow_link(
     etcd: EtcdCluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,7 +98,21 @@ async def test_the_timeout_follows_a_slow_link(
         assert (await put(store, namespace, b"b", 1)).written
 
 
-@in_event_loop
+async def test_a_silent_member_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """While the others elect a leader, a client would spend ever longer timeouts on the old one."""
+    monkeypatch.setattr("coordq.engine.consensus.etcd_endpoints.SKIP_SILENT_S", LONG_S)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        silent = f"127.0.0.1:{listener.getsockname()[1]}"
+        endpoints = EtcdEndpoints(parse_store_url(f"etcd://a:1,{silent},c:1"))
+        with pytest.raises(EtcdRequestFailed):
+            await endpoints.list_members(silent)
+        await endpoints.http.close()
+
+    endpoints.fail_over("a:1")
+
+    assert endpoints.current == "c:1"
+
+
 async def test_foreign_data_harms_only_its_key(etcd: EtcdCluster, namespace: str) -> None:
     """It is neither read nor overwritten, and more than a page of such keys can be listed."""
     keys = [f"{namespace}/{number:04}" for number in range(PAGE_KEYS + 100)]
@@ -115,7 +127,6 @@ async def test_foreign_data_harms_only_its_key(etcd: EtcdCluster, namespace: str
         assert await store.list_keys(namespace, timeout_s=LONG_S) == keys
 
 
-@in_event_loop
 async def test_a_proxy_of_the_environment_is_not_used(
     etcd: EtcdCluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,7 +137,6 @@ async def test_a_proxy_of_the_environment_is_not_used(
         assert (await put(store, namespace, b"a")).written
 
 
-@in_event_loop
 async def test_a_write_that_reached_nobody_had_no_effect() -> None:
     """That is NoMajority, not OutcomeUnknown."""
     async with opened("etcd://ann:secret@127.0.0.1:1") as store:
@@ -134,7 +144,6 @@ async def test_a_write_that_reached_nobody_had_no_effect() -> None:
             await store.compare_and_set("a", new_write(b"a"), timeout_s=0.1)
 
 
-@in_event_loop
 async def test_another_cluster_is_never_used(etcd: EtcdCluster, namespace: str) -> None:
     """A client that knows its cluster does not fail over to it, and a new one refuses the URL."""
     with one_member() as other:
@@ -161,7 +170,6 @@ async def test_another_cluster_is_never_used(etcd: EtcdCluster, namespace: str) 
             await wait_until_async(connect)
 
 
-@in_event_loop
 async def test_a_version_that_loses_writes_is_refused() -> None:
     """The status still shows it, for `coordq doctor`. A stand-in tells the version."""
 
@@ -177,7 +185,6 @@ async def test_a_version_that_loses_writes_is_refused() -> None:
         assert (await store.status(timeout_s=LONG_S)).voters[0].version == "3.5.2"
 
 
-@in_event_loop
 async def test_the_limits_of_etcd_are_explained() -> None:
     """The errors name its options. A full etcd still shows its status and serves stale reads."""
     with one_member("--quota-backend-bytes=500000", "--max-request-bytes=200000") as small:
@@ -210,7 +217,6 @@ def enable_login(etcd: EtcdCluster) -> None:
     assert "header" in etcd.call(0, "auth/enable", {})
 
 
-@in_event_loop
 async def test_a_user_needs_only_the_prefix_of_coordq() -> None:
     """The client logs in again when its token is void, and other logins get a clear error."""
     with one_member("--bcrypt-cost=4") as etcd:
@@ -249,7 +255,6 @@ def certificate(tmp_path: Path) -> tuple[Path, Path]:
     return tmp_path / "cert.pem", tmp_path / "key.pem"
 
 
-@in_event_loop
 async def test_both_sides_of_tls_are_verified(certificate: tuple[Path, Path]) -> None:
     """An unknown authority, another host name and a missing client certificate all fail."""
     pem, key = certificate
@@ -283,7 +288,6 @@ async def test_both_sides_of_tls_are_verified(certificate: tuple[Path, Path]) ->
         ("a", "c", "not-found", "a:2379 is not a voter"),
     ],
 )
-@in_event_loop
 async def test_a_bad_replacement_changes_nothing(
     etcd: EtcdCluster, old: str, new: str, code: str, message: str
 ) -> None:
@@ -302,7 +306,6 @@ async def start_command(store: ConsensusStoreProtocol, new: str) -> Any:
     return caught.value.facts.get("start_command")
 
 
-@in_event_loop
 async def test_a_new_member_votes_only_after_it_has_caught_up(tmp_path: Path) -> None:
     """The command in the error starts it. Clients with the old URL then find it by themselves."""
     with one_member(proxied=True) as etcd, ExitStack() as stack:
@@ -354,7 +357,6 @@ def test_without_pre_vote_it_does() -> None:
 
 
 @pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
-@in_event_loop
 async def test_only_root_replaces_a_member_and_may_ask_a_follower() -> None:
     """Some versions of etcd drop the login when a follower passes a promotion on."""
     with start_cluster("etcd", words=["--bcrypt-cost=4"]) as etcd:
@@ -372,7 +374,6 @@ async def test_only_root_replaces_a_member_and_may_ask_a_follower() -> None:
 
 @pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
 @pytest.mark.parametrize("clients", [True, False])
-@in_event_loop
 async def test_a_watch_leaves_a_member_that_is_cut_off(
     *, clients: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,7 +26,6 @@ from tests.consensus.stores import (
     FULL,
     LONG_S,
     SHORT_S,
-    in_event_loop,
     new_write,
     opened,
     put,
@@ -86,7 +85,6 @@ async def state(store: ConsensusStoreProtocol, key: str, *, stale: bool = False)
 # -- a healthy store -------------------------------------------------------------------------------
 
 
-@in_event_loop
 async def test_what_is_written_is_read_back(voters: Any, namespace: str) -> None:
     """Also no bytes, all bytes and the largest value. A deletion counts as a version."""
     key = f"{namespace}/ü {{a}}*"
@@ -100,7 +98,6 @@ async def test_what_is_written_is_read_back(voters: Any, namespace: str) -> None
             await put(writer, key, bytes(VALUE_BYTES_MAX + 1), len(values))
 
 
-@in_event_loop
 async def test_a_write_for_another_version_has_no_effect(voters: Any, namespace: str) -> None:
     """It returns the present state, whatever its client saw last."""
     async with opened(voters.url) as first, opened(voters.url) as second:
@@ -112,7 +109,6 @@ async def test_a_write_for_another_version_has_no_effect(voters: Any, namespace:
             assert (written, register.version, register.value) == (False, 2, b"b")
 
 
-@in_event_loop
 async def test_one_of_many_concurrent_writes_wins(voters: Any, namespace: str) -> None:
     """Calls overlap within a client and between clients, and equal values confuse nobody."""
     async with opened(voters.url) as first, opened(voters.url) as second:
@@ -122,7 +118,6 @@ async def test_one_of_many_concurrent_writes_wins(voters: Any, namespace: str) -
             assert sum(result.written for result in await asyncio.gather(*writes)) == 1
 
 
-@in_event_loop
 async def test_a_repeated_write_is_recognized(voters: Any, namespace: str) -> None:
     """Also by another client, and after a later write."""
     write = new_write(b"a")
@@ -134,7 +129,6 @@ async def test_a_repeated_write_is_recognized(voters: Any, namespace: str) -> No
         assert (written, register.version, register.value) == (True, 2, b"b")
 
 
-@in_event_loop
 async def test_keys_are_listed_by_a_literal_prefix(voters: Any, namespace: str) -> None:
     """They come sorted, and no character of the prefix is a pattern."""
     async with opened(voters.url) as store:
@@ -146,7 +140,6 @@ async def test_keys_are_listed_by_a_literal_prefix(voters: Any, namespace: str) 
         assert await store.list_keys(f"{namespace}z", timeout_s=LONG_S) == []
 
 
-@in_event_loop
 async def test_a_wait_ends_with_a_newer_version(voters: Any, namespace: str) -> None:
     """It does not matter whether that comes before or during the wait."""
     async with opened(voters.url) as writer, opened(voters.url) as watcher:
@@ -159,7 +152,6 @@ async def test_a_wait_ends_with_a_newer_version(voters: Any, namespace: str) -> 
         assert await watcher.wait_for_change(namespace, 1, timeout_s=LONG_S) == deleted
 
 
-@in_event_loop
 async def test_cancelled_calls_do_not_harm_later_ones(voters: Any, namespace: str) -> None:
     """No reply reaches the wrong call, wherever a call is interrupted."""
     async with opened(voters.url) as store:
@@ -175,7 +167,6 @@ async def test_cancelled_calls_do_not_harm_later_ones(voters: Any, namespace: st
             assert await state(store, namespace) == (1, b"a")
 
 
-@in_event_loop
 async def test_the_status_names_all_voters(voters: Any, store_kind: str) -> None:
     """The address of one voter is enough to find them."""
     async with opened(f"{store_kind}://{voters.addresses[1]}") as store:
@@ -185,7 +176,6 @@ async def test_the_status_names_all_voters(voters: Any, store_kind: str) -> None
     assert all(v.version and v.round_trip_ms and v.address in status.url for v in status.voters)
 
 
-@in_event_loop
 async def test_removing_a_mistyped_address_is_an_error(voters: Any) -> None:
     """The operator would go on to switch off a server that still votes."""
     async with opened(voters.url) as store:
@@ -193,7 +183,6 @@ async def test_removing_a_mistyped_address_is_an_error(voters: Any) -> None:
             await store.remove_voters(["127.0.0.1:1"], timeout_s=LONG_S)
 
 
-@in_event_loop
 async def test_the_last_voters_cannot_be_removed(voters: Any) -> None:
     """The refusal comes before any of them is gone."""
     async with opened(voters.url) as store:
@@ -206,7 +195,6 @@ async def test_the_last_voters_cannot_be_removed(voters: Any) -> None:
 # -- faults ----------------------------------------------------------------------------------------
 
 
-@in_event_loop
 async def test_a_write_whose_replies_are_lost_counts_once(voters: Any, namespace: str) -> None:
     """The writer does not take its own write for that of a rival."""
     for proxy in voters.proxies:
@@ -219,7 +207,6 @@ async def test_a_write_whose_replies_are_lost_counts_once(voters: Any, namespace
         assert await state(store, namespace) == (1, b"precious")
 
 
-@in_event_loop
 async def test_a_write_that_took_effect_is_never_a_conflict(voters: Any, namespace: str) -> None:
     """If it was never confirmed, and the register has forgotten its id, it stays unknown."""
     async with opened(voters.url) as store, opened(voters.url) as other:
@@ -245,7 +232,6 @@ async def test_a_write_that_took_effect_is_never_a_conflict(voters: Any, namespa
 
 
 @pytest.mark.parametrize("fault", REPAIRS if FULL else ["pause"])
-@in_event_loop
 async def test_calls_go_on_without_the_first_voter(voters: Any, namespace: str, fault: str) -> None:
     """That holds for a connected client, a new client, and a wait that began before."""
     async with opened(voters.url) as old, opened(voters.url) as new:
@@ -259,7 +245,6 @@ async def test_calls_go_on_without_the_first_voter(voters: Any, namespace: str, 
             assert await waiting == register == await old.read(namespace, timeout_s=LONG_S)
 
 
-@in_event_loop
 async def test_a_stale_read_does_not_wait_for_silent_voters(voters: Any, namespace: str) -> None:
     """That holds after a long partition too, when each request may take longer than the call."""
     async with opened(voters.url) as store:
@@ -271,7 +256,6 @@ async def test_a_stale_read_does_not_wait_for_silent_voters(voters: Any, namespa
             assert await state(store, namespace, stale=True) == (0, None)
 
 
-@in_event_loop
 async def test_a_minority_serves_only_stale_reads(voters: Any, namespace: str) -> None:
     """These never show an unconfirmed write, which is safe to repeat once the majority is back."""
     write, url = new_write(b"b", 1), voters.url
@@ -325,7 +309,6 @@ async def more_writes(history: RegisterHistory) -> None:
 
 
 @pytest.mark.slow
-@in_event_loop
 async def test_histories_are_linearizable_under_faults(voters: Any, namespace: str) -> None:
     """Kills, stops, cuts and lost replies hit voters and etcd's leader; at last all are killed."""
     choices, is_etcd = random.Random(1), voters.url.startswith("etcd")
@@ -346,7 +329,6 @@ async def test_histories_are_linearizable_under_faults(voters: Any, namespace: s
     assert history.conflicts
 
 
-@in_event_loop
 async def test_the_checker_catches_stale_reads(voters: Any, namespace: str) -> None:
     """The planted bug: a client takes the answer of a voter that has missed a write for fresh."""
     history, is_etcd = RegisterHistory(), voters.url.startswith("etcd")
@@ -373,7 +355,6 @@ async def test_the_checker_catches_stale_reads(voters: Any, namespace: str) -> N
 # -- changes of voters -----------------------------------------------------------------------------
 
 
-@in_event_loop
 async def test_four_of_seven_become_a_group_of_four(new_cluster: Any, namespace: str) -> None:
     """Its quorum is three, so it survives one more loss. Three of seven can never do that."""
     seven = new_cluster(7)
@@ -393,7 +374,6 @@ async def test_four_of_seven_become_a_group_of_four(new_cluster: Any, namespace:
 
 
 @pytest.mark.slow
-@in_event_loop
 async def test_voters_come_and_go_under_writes(new_cluster: Any, namespace: str) -> None:
     """A lost voter is replaced. In the long form one is added, and a running one removed."""
     group = new_cluster()
@@ -407,7 +387,6 @@ async def test_voters_come_and_go_under_writes(new_cluster: Any, namespace: str)
         assert (await wait_for_voters(store, group.addresses[-3:])).quorum == 2
 
 
-@in_event_loop
 async def test_a_voter_is_replaced_under_writes(voters: Any, namespace: str) -> None:
     """The change is safe to repeat, and the new voter is then part of the only majority."""
     async with checked_clients(voters, namespace), opened(voters.url) as store:

@@ -23,7 +23,6 @@ from tests.consensus.quorum.voters import script_sha
 from tests.consensus.stores import (
     FULL,
     LONG_S,
-    in_event_loop,
     opened,
     put,
     start_cluster,
@@ -47,7 +46,6 @@ def sent(proxy: Any, request: bytes) -> int:
     return b"".join(proxy.requests).count(request)
 
 
-@in_event_loop
 async def test_a_flipped_bit_on_one_disk_changes_no_value() -> None:
     """Redis loads such a file without a word. The damaged voter answers first here."""
     with VoterCluster(proxied=True) as voters:
@@ -93,7 +91,6 @@ def test_a_voter_keeps_a_watcher_that_awaits_large_replies() -> None:
         assert server.publish("c", "") == 1
 
 
-@in_event_loop
 async def test_a_request_is_not_repeated_while_its_reply_arrives() -> None:
     """Repetitions would queue behind it, and keep a slow link full."""
     with VoterCluster(proxied=True) as voters:
@@ -110,7 +107,6 @@ async def test_a_request_is_not_repeated_while_its_reply_arrives() -> None:
             assert sent(voters.proxies[0], script_sha("read")) == 1
 
 
-@in_event_loop
 async def test_a_write_does_not_queue_behind_all_watchers() -> None:
     """A leader must renew its lease, however much its process watches."""
     with VoterCluster(proxied=True) as voters:
@@ -130,7 +126,6 @@ async def test_a_write_does_not_queue_behind_all_watchers() -> None:
 
 
 @long_form
-@in_event_loop
 async def test_a_change_that_makes_progress_outlasts_its_timeout() -> None:
     """A repeated copy starts over, so with one deadline a large store could never be changed."""
     with VoterCluster(proxied=True) as voters:
@@ -143,7 +138,6 @@ async def test_a_change_that_makes_progress_outlasts_its_timeout() -> None:
             await store.replace_voter(voters.addresses[0], new, timeout_s=5)
 
 
-@in_event_loop
 async def test_idle_watches_of_etcd_stay_open(monkeypatch: pytest.MonkeyPatch) -> None:
     """They share one question to their member, and outlast a compaction and a restart."""
     monkeypatch.setattr(etcd_store, "WATCH_CHECK_S", 0.1)
@@ -170,7 +164,6 @@ async def test_idle_watches_of_etcd_stay_open(monkeypatch: pytest.MonkeyPatch) -
 
 
 @long_form
-@in_event_loop
 async def test_quick_requests_to_etcd_do_not_starve_a_large_one() -> None:
     """They must not shorten the timeout that the large one has just found too short."""
     with start_cluster("etcd", 1, election_ms=100, proxied=True) as etcd:
@@ -184,7 +177,6 @@ async def test_quick_requests_to_etcd_do_not_starve_a_large_one() -> None:
             assert large.result().version == 1
 
 
-@in_event_loop
 async def test_a_large_write_to_etcd_is_not_repeated_as_soon_as_a_small_one() -> None:
     """Each copy would go into the Raft log, and slow down the next."""
     with start_cluster("etcd", 1, election_ms=100, proxied=True) as etcd:
@@ -223,7 +215,6 @@ async def replace_with_interruptions(url: str, old: str, new: str, draw: random.
 
 @long_form
 @pytest.mark.parametrize("seed", range(4))
-@in_event_loop
 async def test_histories_are_linearizable_while_operators_race_under_faults(seed: int) -> None:
     """Three operators, who are interrupted again and again, replace all voters."""
     history, draw, keys = RegisterHistory(), random.Random(seed), ["a", "b", "c"]

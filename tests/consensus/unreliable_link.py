@@ -19,6 +19,7 @@ class UnreliableLink:
     def __init__(self, store: ConsensusStoreProtocol, namespace: str) -> None:
         self.scope = RegisterScope(cast("ConsensusStoreProtocol", self), f"{namespace}/user/", 60)
         self.calls: list[str] = []
+        self.waits_s: list[float] = []
         self.writes_done = 0
         self.unconfirmed_writes = 0
         """So many of the next writes take effect, and raise OutcomeUnknown."""
@@ -38,6 +39,7 @@ class UnreliableLink:
 
     async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Any:
         self.calls.append("wait")
+        self.waits_s.append(timeout_s)
         if not self.sees_changes:
             return await asyncio.sleep(timeout_s)
         return await self._store.wait_for_change(key, version, timeout_s=timeout_s)

@@ -7,9 +7,7 @@ producers that have the code.
 
 from __future__ import annotations
 
-import asyncio
 import importlib.util
-import inspect
 import os
 import re
 import secrets
@@ -27,16 +25,6 @@ from coordq import Client
 from tests.waiting import wait_until
 
 collect_ignore = ["example_app"]  # a project of its own: chapter 38 runs its tests
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run a test that is a coroutine function on an event loop of its own."""
-    if not inspect.iscoroutinefunction(pyfuncitem.obj):
-        return None
-    wanted = inspect.signature(pyfuncitem.obj).parameters
-    asyncio.run(pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in wanted}))
-    return True
 
 
 class Shell:

@@ -27,6 +27,8 @@ REQUEST_MIN_S: Final = 2.0
 """A request of a campaign gets this long, even if the campaign's timeout is shorter."""
 RESIGN_S: Final = 2.0
 LATE_WINS_MAX: Final = 2
+RENEWAL_OVERDUE_S: Final = 0.05
+"""A candidate asks again when a renewal is this late: the leader may have died in the middle."""
 _log = logging.getLogger("coordq.consensus")
 
 
@@ -140,7 +142,8 @@ class Election:
         while True:
             now = clock.lease_time()
             if wait_s := seen.wait_s(now, self._id):
-                wait_s = min(wait_s, deadline - now)
+                overdue_s = seen.leader.lease / RENEWALS_PER_LEASE + RENEWAL_OVERDUE_S
+                wait_s = min(wait_s, overdue_s, deadline - now)
                 register = await self._scope.wait_for_change(self._key, seen.version, wait_s)
             else:
                 epoch = next_epoch(seen.leader.epoch, floor=floor, now_us=clock.now_ms() * 1000)

@@ -24,6 +24,8 @@ T = TypeVar("T")
 REQUEST_TIMEOUT_MIN_S: Final = 0.2
 REQUEST_TIMEOUT_MAX_S: Final = 5.0
 KEEP_TIMEOUT_S: Final = 1.0
+SKIP_SILENT_S: Final = 2.0
+"""A silent member is skipped for this long: asking it costs a timeout, and lengthens the next."""
 LOGIN_TIMEOUT_S: Final = 2.0
 """Added for a login, for which etcd computes a slow hash."""
 RETRY_PAUSE_S: Final = 0.1
@@ -49,6 +51,7 @@ class EtcdEndpoints:
         self.request_timeout_s = REQUEST_TIMEOUT_MIN_S
         """Follows four times the measured round trip, and grows while requests time out."""
         self._url_checked = False
+        self._skip_until: dict[str, float] = {}
         self._refresh_at = self._keep_timeout_until = 0.0
         self._login_lock, self._url_lock = asyncio.Lock(), asyncio.Lock()
         self._attempt_slots = asyncio.Semaphore(IDLE_CONNECTIONS_MAX)
@@ -110,10 +113,13 @@ class EtcdEndpoints:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def fail_over(self, failed: str) -> None:
-        """Takes the next member, unless a concurrent call has done so."""
+        """Takes the next member that is not silent, unless a concurrent call has done so."""
         if self.current == failed:
             position = self.addresses.index(failed) + 1 if failed in self.addresses else 0
-            self.current = self.addresses[position % len(self.addresses)]
+            in_turn = self.addresses[position:] + self.addresses[:position]
+            now = clock.monotonic()
+            self._skip_until = {one: end for one, end in self._skip_until.items() if end > now}
+            self.current = next((one for one in in_turn if one not in self._skip_until), in_turn[0])
             self._refresh_at = 0.0
 
     def _raise_tls_error(self, failures: dict[str, EtcdRequestFailed]) -> None:
@@ -172,6 +178,8 @@ class EtcdEndpoints:
             self._set_timeout(max(self.request_timeout_s, 1.25 * timeout_s))
             # else quick requests would shorten it again before a large one is repeated
             self._keep_timeout_until = clock.monotonic() + KEEP_TIMEOUT_S
+            if not needs_leader:  # so it is the member that is silent, not its cluster
+                self._skip_until[address] = clock.monotonic() + SKIP_SILENT_S
             raise EtcdRequestFailed(NO_ANSWER) from None
         if path == "/v3/kv/txn":  # the others do not wait for a majority
             self._set_timeout(0.8 * self.request_timeout_s + 0.2 * 4 * (clock.monotonic() - began))

@@ -31,7 +31,7 @@ class WorkerSettings:
     """The address of Redis; None for COORDQ_URL or the embedded server."""
     namespace: str | None = None
     consensus: str | None = None
-    """The store of `ctx.client`; None for COORDQ_CONSENSUS."""
+    """The address of the consensus store; None for COORDQ_CONSENSUS."""
     processes: int = 1
     """How many child processes."""
     concurrency: int = 16

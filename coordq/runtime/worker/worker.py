@@ -148,7 +148,7 @@ class Worker:
             self._loops.start(
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
-        if store_url := get_setting("CONSENSUS"):
+        if store_url := settings.consensus or get_setting("CONSENSUS"):
             self._loops.start(MajorityGuard(self._engine, store_url, name=self._name).run())
         self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
