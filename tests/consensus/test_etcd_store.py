@@ -21,7 +21,11 @@ from benchmarks.coordination.ports import reserve_ports
 from chaos.system import process_tree
 from coordq import errors
 from coordq.consensus.store import ConsensusStoreProtocol
-from coordq.engine.consensus.etcd_endpoints import REQUEST_TIMEOUT_MIN_S, EtcdEndpoints
+from coordq.engine.consensus.etcd_endpoints import (
+    REQUEST_TIMEOUT_MIN_S,
+    EtcdEndpoints,
+    RequestTimeout,
+)
 from coordq.engine.consensus.etcd_http import EtcdRequestFailed
 from coordq.engine.consensus.etcd_store import PAGE_KEYS
 from coordq.engine.consensus.store_url import parse_store_url
@@ -96,6 +100,19 @@ async def test_the_timeout_follows_a_slow_link(
         monkeypatch.setattr(etcd.proxies[0], "reply_delay_s", 1.1 * REQUEST_TIMEOUT_MIN_S)
 
         assert (await put(store, namespace, b"b", 1)).written
+
+
+def test_an_outage_does_not_lengthen_the_timeout_for_the_next() -> None:
+    """A waiting candidate commits nothing in between, and would take over later each time."""
+    timeout, now = RequestTimeout(), 0.0
+    while (seconds := timeout.seconds(now=now)) < 2:
+        now += seconds
+        timeout.record_expiry(seconds, now=now)
+
+    timeout.end_backoff(now=now)
+
+    assert timeout.seconds(now=now) == seconds
+    assert timeout.seconds(now=now + 1) == REQUEST_TIMEOUT_MIN_S
 
 
 async def test_a_silent_member_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -250,7 +250,8 @@ async def test_a_stale_read_does_not_wait_for_silent_voters(voters: Any, namespa
     async with opened(voters.url) as store:
         await state(store, namespace)
         if endpoints := getattr(store, "_endpoints", None):
-            endpoints.current, endpoints.request_timeout_s = voters.addresses[0], 2 * LONG_S
+            endpoints.current = voters.addresses[0]
+            endpoints.request_timeout.measured_s = 2 * LONG_S
 
         with broken(voters, "pause", 0, 1):
             assert await state(store, namespace, stale=True) == (0, None)

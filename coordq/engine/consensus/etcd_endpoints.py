@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from math import inf
 from typing import Final, TypeVar
 
 from coordq import clock
@@ -34,6 +35,36 @@ NO_ANSWER: Final = "no answer in time"
 OTHER_CLUSTER: Final = "it belongs to another etcd cluster"
 
 
+class RequestTimeout:
+    """Four times the measured round trip, and longer for as long as requests time out.
+
+    Any call that succeeds ends the backoff: a waiting candidate commits nothing between outages.
+    """
+
+    def __init__(self) -> None:
+        self.measured_s = REQUEST_TIMEOUT_MIN_S
+        self._backoff_s = self._backoff_until = 0.0
+
+    def seconds(self, *, now: float) -> float:
+        """Returns the timeout of the next request."""
+        return max(self.measured_s, self._backoff_s if now < self._backoff_until else 0)
+
+    def record_expiry(self, timeout_s: float, *, now: float) -> None:
+        """Lengthens the timeout after a request that had `timeout_s`."""
+        self._backoff_s = min(max(self.seconds(now=now), 1.25 * timeout_s), REQUEST_TIMEOUT_MAX_S)
+        self._backoff_until = inf
+
+    def end_backoff(self, *, now: float) -> None:
+        """Leaves a slower call, which has just timed out, the time to repeat its request."""
+        self._backoff_until = min(self._backoff_until, now + KEEP_TIMEOUT_S)
+
+    def record_reply(self, round_trip_s: float, *, is_commit: bool) -> None:
+        """Only a commit shortens the timeout: other requests do not wait for a majority."""
+        mean_s = 0.8 * self.measured_s + 0.2 * 4 * round_trip_s
+        floor_s = REQUEST_TIMEOUT_MIN_S if is_commit else self.measured_s
+        self.measured_s = min(max(mean_s, floor_s), REQUEST_TIMEOUT_MAX_S)
+
+
 class EtcdEndpoints:
     """Stays with one member until it fails, and then takes the next.
 
@@ -48,11 +79,10 @@ class EtcdEndpoints:
         self.member_ids: dict[str, str] = {}
         """Who answered last at each address of the URL."""
         self.cluster_id = ""
-        self.request_timeout_s = REQUEST_TIMEOUT_MIN_S
-        """Follows four times the measured round trip, and grows while requests time out."""
+        self.request_timeout = RequestTimeout()
         self._url_checked = False
         self._skip_until: dict[str, float] = {}
-        self._refresh_at = self._keep_timeout_until = 0.0
+        self._refresh_at = 0.0
         self._login_lock, self._url_lock = asyncio.Lock(), asyncio.Lock()
         self._attempt_slots = asyncio.Semaphore(IDLE_CONNECTIONS_MAX)
         """Without a limit, a burst of calls would time out and be repeated."""
@@ -69,7 +99,9 @@ class EtcdEndpoints:
                         await self._check_url(left_s / 2)
                     address = self.current
                     await self._refresh(address)
-                    return await attempt(address)
+                    result = await attempt(address)
+                    self.request_timeout.end_backoff(now=clock.monotonic())
+                    return result
             except EtcdRequestFailed as failure:
                 failures[address] = failure
             except TimeoutError:
@@ -170,27 +202,20 @@ class EtcdEndpoints:
         needs_leader: bool = False,
         extra_s: float = 0.0,
     ) -> EtcdJSON:
-        began, timeout_s = clock.monotonic(), self.request_timeout_s
+        began = clock.monotonic()
+        timeout_s = self.request_timeout.seconds(now=began)
         try:
             async with asyncio.timeout(timeout_s + extra_s):
                 reply = await self.http.request(address, path, body, needs_leader=needs_leader)
         except TimeoutError:
-            self._set_timeout(max(self.request_timeout_s, 1.25 * timeout_s))
-            # else quick requests would shorten it again before a large one is repeated
-            self._keep_timeout_until = clock.monotonic() + KEEP_TIMEOUT_S
+            self.request_timeout.record_expiry(timeout_s, now=clock.monotonic())
             if not needs_leader:  # so it is the member that is silent, not its cluster
                 self._skip_until[address] = clock.monotonic() + SKIP_SILENT_S
             raise EtcdRequestFailed(NO_ANSWER) from None
-        if path == "/v3/kv/txn":  # the others do not wait for a majority
-            self._set_timeout(0.8 * self.request_timeout_s + 0.2 * 4 * (clock.monotonic() - began))
+        self.request_timeout.record_reply(clock.monotonic() - began, is_commit=path == "/v3/kv/txn")
         if body is not None:
             self.check_cluster(reply)
         return reply
-
-    def _set_timeout(self, seconds: float) -> None:
-        if clock.monotonic() < self._keep_timeout_until:
-            seconds = max(seconds, self.request_timeout_s)
-        self.request_timeout_s = min(max(seconds, REQUEST_TIMEOUT_MIN_S), REQUEST_TIMEOUT_MAX_S)
 
     def check_cluster(self, reply: EtcdJSON) -> None:
         """Rejects a reply that is not from the cluster that answered first."""
