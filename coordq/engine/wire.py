@@ -26,6 +26,7 @@ KEEPALIVE_TRIES: Final = 3
 """A host that vanished closes no connection. A blocking call notices it after 11 seconds."""
 UNACKNOWLEDGED_MS: Final = 8000
 """How long sent data may remain without a TCP acknowledgement."""
+_NUMBER_TYPES: Final = frozenset({int, float, bool})
 
 
 class CommandEncoder:
@@ -59,8 +60,10 @@ class CommandEncoder:
 
 def pack(command: tuple[Argument, ...]) -> bytes:
     """A command as bytes. Raises InvalidArguments for text that is not Unicode."""
+    # hiredis crashes the process if a signal handler raises while it formats a number, as on Ctrl-C
+    words = [repr(word) if type(word) in _NUMBER_TYPES else word for word in command]
     try:
-        return pack_command(command)  # type: ignore[arg-type, no-any-return, unused-ignore]
+        return pack_command(tuple(words))  # type: ignore[arg-type, no-any-return, unused-ignore]
     except UnicodeEncodeError as error:
         raise InvalidArguments(
             f"Text holds half a surrogate pair, which is not Unicode: {error}."
