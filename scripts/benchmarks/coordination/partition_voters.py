@@ -31,8 +31,8 @@ def _start_quorum(places: Places, processes: ProcessGroup) -> None:
     for port, place in places.items():
         words = ["up", f"--bind={place.host}:{port}", f"--data-dir={processes.folder}/voter-{port}"]
         processes.start(f"voter-{port}", [*command, *words], prefix=place.prefix)
-    init = processes.start("init", [*command, "init"], prefix=place.prefix)
-    wait_until(lambda: "is a group" in init.log_tail(), "the voters form a group")
+    init = processes.start("init", [*command, "init", "--json"], prefix=place.prefix)
+    wait_until(lambda: '"voters":' in init.log.read_text(), "the voters form a store")
 
 
 def _start_etcd(places: Places, processes: ProcessGroup) -> None:
