@@ -1,0 +1,1 @@
+"""Operations on memory that both clients and the supervisor share."""

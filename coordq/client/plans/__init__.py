@@ -1,0 +1,1 @@
+"""Operations on plans that both clients and the supervisor share."""

@@ -1,0 +1,1 @@
+"""Full-text and vector search in SQLite and Postgres."""

@@ -1,0 +1,1 @@
+"""Shared plans and memory: their rules and their calls, without I/O."""

@@ -1,0 +1,1 @@
+"""The memory of agents: entries, tiers and ranking."""

@@ -1,0 +1,1 @@
+"""Plans that many agents edit at once, also offline."""

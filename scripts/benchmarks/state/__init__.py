@@ -1,0 +1,1 @@
+"""Benchmarks of shared plans, memory and claims."""
