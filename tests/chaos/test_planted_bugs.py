@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from functools import partial
@@ -17,6 +18,9 @@ from chaos.planted_bugs import BUGS, copy_code_with_bug
 from chaos.system.process_tree import environment
 from tests.waiting import wait_until
 
+SHORT_FORM = ("no-fence", "early-join", "ack-on-delivery", "concurrent-turns", "no-epoch")
+"""One bug each of tasks, flows, messages, sessions and leaders."""
+TESTED = tuple(BUGS) if os.environ.get("FULL_SUITES") else SHORT_FORM
 FAULTS = ("stop-worker", "stale-leader")
 """The faults that these bugs need to have an effect."""
 SETTINGS: dict[str, Any] = {
@@ -68,11 +72,11 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     is busy with other runs this may not happen, so a run that missed its bug is repeated, almost
     alone.
     """
-    first = dict.fromkeys((*LONG_RUNS, CLEAN, *BUGS))
+    first = sorted((CLEAN, *TESTED), key=lambda bug: bug not in LONG_RUNS)
     folders = {bug: tmp_path_factory.mktemp("chaos") / bug for bug in first}
     _run_all(list(folders.items()), together=PARALLEL_RUNS)
     for again in range(RETRIES):
-        missed = [bug for bug in BUGS if not found_in(folders[bug], bug)]
+        missed = [bug for bug in TESTED if not found_in(folders[bug], bug)]
         folders |= {bug: folders[bug].with_name(f"again-{again}") for bug in missed}
         _run_all([(bug, folders[bug]) for bug in missed], together=2)
     return folders
@@ -142,7 +146,7 @@ def report_in(folder: Path) -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.chaos
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", TESTED)
 def test_a_planted_bug_is_found(bug: str, folders: dict[str, Path]) -> None:
     """The right rule is reported: "something is wrong" would not help anybody."""
     report = report_in(folders[bug])
