@@ -17,6 +17,7 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from threading import Lock, RLock
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
@@ -36,6 +37,18 @@ _AROUND: Final = 24
 
 Stream = tuple[str, str]
 """A channel and a publisher."""
+
+
+class CausalRelation(StrEnum):
+    """What one message or edit is to another in the happened-before order (Lamport 1978)."""
+
+    BEFORE = "before"
+    AFTER = "after"
+    CONCURRENT = "concurrent"
+    """Neither author knew of the other one."""
+    SAME = "same"
+    UNKNOWN = "unknown"
+    """What would decide it was not recorded, or was dropped."""
 
 
 class MissingMessage(NamedTuple):
