@@ -258,6 +258,12 @@ class GossipUnreachable(CoordqError, ConnectionError):
     exit_code = 4
 
 
+class ColdStoreUnreachable(CoordqError, ConnectionError):
+    """The SQLite file or the Postgres of memory cannot be used. See `coordq doctor`."""
+
+    exit_code = 4
+
+
 class NoMajority(CoordqError, ConnectionError):
     """No majority of the voters answers. Nothing was changed; see `coordq consensus status`."""
 
@@ -380,6 +386,10 @@ class StaleEpoch(Refused):
 
 class WrongConsensusStore(Refused):
     """The caller does not use the fleet's consensus store. Set COORDQ_CONSENSUS. Facts: url."""
+
+
+class WrongColdStore(Refused):
+    """The cold entries of memory are in another store. Set COORDQ_MEMORY_STORE to that one."""
 
 
 class NotReplicated(CoordqError):

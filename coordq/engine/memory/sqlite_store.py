@@ -1,0 +1,293 @@
+"""Memory rows in SQLite: a file for the cold tier, or in memory as a client's warm index.
+
+Words are found by FTS5 and scored by BM25. Vectors are compared with numpy, because many builds of
+Python cannot load extensions of SQLite.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import secrets
+import sqlite3
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, unpack_vector
+from coordq.engine.memory.terms import indexed_terms, query_terms
+from coordq.engine.memory.vector_cache import BLOCK, VectorCache
+from coordq.errors import ColdStoreUnreachable, InvalidSetting
+
+IN_MEMORY: Final = ":memory:"
+BUSY_TIMEOUT_S: Final = 5.0
+NO_FULL_TEXT: Final = "This Python's SQLite has no full-text search (FTS5), which memory needs."
+GET_FULL_TEXT: Final = "Use a Python from python.org, uv or your system's packages."
+_SEPARATOR: Final = "\x1f"
+
+# Filters read only `entries`, so all that is long lies in other tables.
+_SCHEMA: Final = """
+BEGIN IMMEDIATE;
+CREATE TABLE IF NOT EXISTS entries (
+    n INTEGER PRIMARY KEY, id TEXT UNIQUE NOT NULL, version INTEGER, type TEXT, scope TEXT,
+    namespace TEXT, tags TEXT, importance REAL, agreement REAL, hidden INTEGER,
+    embedder TEXT NOT NULL DEFAULT '', vector_key INTEGER UNIQUE);
+CREATE INDEX IF NOT EXISTS by_version ON entries (version);
+CREATE INDEX IF NOT EXISTS by_embedder ON entries (embedder);
+CREATE TABLE IF NOT EXISTS bodies (n INTEGER PRIMARY KEY, text TEXT, record TEXT);
+CREATE TABLE IF NOT EXISTS vectors (key INTEGER PRIMARY KEY AUTOINCREMENT, vector BLOB);
+CREATE VIRTUAL TABLE IF NOT EXISTS words USING fts5(terms, tokenize='porter ascii');
+CREATE TABLE IF NOT EXISTS tombstones (id TEXT PRIMARY KEY, version INTEGER) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS tombstones_by_version ON tombstones (version);
+CREATE TRIGGER IF NOT EXISTS delete_parts AFTER DELETE ON entries BEGIN
+    DELETE FROM bodies WHERE n = old.n;
+    DELETE FROM words WHERE rowid = old.n;
+    DELETE FROM vectors WHERE key = old.vector_key;
+END;
+CREATE TABLE IF NOT EXISTS store AS SELECT '{identity}' AS identity;
+PRAGMA user_version = 1;
+COMMIT;
+"""
+_SELECT: Final = """
+SELECT n, id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record,
+    embedder, coalesce(vector, x'')
+FROM entries CROSS JOIN bodies USING (n) LEFT JOIN vectors ON key = vector_key WHERE """
+_IN: Final = "IN (SELECT value FROM json_each(?))"
+_inherited: list[object] = []
+"""Connections of the parent process. SQLite forbids even closing them after a fork."""
+
+
+def has_full_text() -> bool:
+    """Whether this Python's SQLite can create an FTS5 table."""
+    with closing(sqlite3.connect(IN_MEMORY)) as connection:
+        try:
+            connection.execute("CREATE VIRTUAL TABLE probe USING fts5(terms)")
+        except sqlite3.DatabaseError:
+            return False
+    return True
+
+
+class SQLiteStore:
+    """See MemoryStoreProtocol. The processes of one machine may share a file.
+
+    The first call opens it, and raises InvalidSetting if SQLite has no full-text search.
+    """
+
+    def __init__(self, path: str | Path = IN_MEMORY) -> None:
+        self._path = str(path)
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._connection: sqlite3.Connection | None = None
+        self._cache = VectorCache()
+
+    def identity(self) -> str:
+        with self._transaction() as db:
+            return str(db.execute("SELECT identity FROM store").fetchone()[0])
+
+    def put(self, rows: Iterable[MemoryRow]) -> None:
+        with self._transaction("IMMEDIATE") as db:
+            for row in rows:
+                _put(db, row)
+
+    def get(self, ids: Iterable[str]) -> dict[str, MemoryRow]:
+        with self._transaction() as db:
+            return {row.id: row for row in _rows(db, f"id {_IN}", json.dumps([*ids])).values()}
+
+    def delete(self, ids: Iterable[str]) -> None:
+        """Deletes rows without a tombstone, as an index does."""
+        with self._transaction("IMMEDIATE") as db:
+            db.execute(f"DELETE FROM entries WHERE id {_IN}", [json.dumps([*ids])])
+
+    def forget(self, versions: Mapping[str, int]) -> None:
+        with self._transaction("IMMEDIATE") as db:
+            oldest = min(versions.values(), default=0) - TOMBSTONE_US
+            db.execute("DELETE FROM tombstones WHERE version < ?", [oldest])
+            db.executemany("DELETE FROM entries WHERE id = ? AND version <= ?", versions.items())
+            db.executemany(
+                "INSERT INTO tombstones VALUES (?, ?) ON CONFLICT (id) "
+                "DO UPDATE SET version = max(version, excluded.version)",
+                versions.items(),
+            )
+
+    def match(self, text: str, where: RowFilter, limit: int) -> list[tuple[MemoryRow, float]]:
+        condition, values = _condition(where)
+        query = " OR ".join(f'"{term}"' for term in query_terms(text))
+        with self._transaction() as db:
+            if not text.strip():
+                newest = _rows(db, f"{condition} ORDER BY version DESC LIMIT ?", *values, limit)
+                return [(row, 0.0) for row in newest.values()]
+            if not query:
+                return []
+            scores = db.execute(  # CROSS JOIN makes SQLite start from the words
+                "SELECT n, -bm25(words) AS score FROM words CROSS JOIN entries ON n = words.rowid "
+                f"WHERE words MATCH ? AND {condition} ORDER BY score DESC, version DESC LIMIT ?",
+                [query, *values, limit],
+            ).fetchall()
+            rows = _rows(db, f"n {_IN}", json.dumps([n for n, _ in scores]))
+        return [(rows[n], score) for n, score in scores if n in rows]
+
+    def nearest(
+        self, vector: bytes, embedder: str, where: RowFilter, limit: int
+    ) -> list[tuple[MemoryRow, float]]:
+        query = unpack_vector(vector)
+        if not query.any():
+            return []
+        condition, values = _condition(where)
+        passing = f"SELECT vector_key FROM entries WHERE {condition} AND "
+        wanted = limit + 10  # the cache only estimates
+        with self._transaction() as db:
+            cache = self._current_cache(db, embedder, len(vector))
+            best = cache.best(vector, 10 * wanted)
+            found = db.execute(f"{passing} vector_key {_IN}", [*values, json.dumps(best)])
+            allowed = {key for (key,) in found}
+            keys = [key for key in best if key in allowed][:wanted]
+            if len(keys) < wanted and len(best) < len(cache):  # few pass: filter first
+                among = [key for (key,) in db.execute(f"{passing} +vector_key > 0", values)]
+                keys = cache.best(vector, wanted, among)
+            rows = _rows(db, f"vector_key {_IN}", json.dumps(keys)).values()
+        scored = [(row, float(unpack_vector(row.vector) @ query)) for row in rows]
+        valid = [hit for hit in scored if math.isfinite(hit[1])]
+        return sorted(valid, key=lambda hit: (-hit[1], hit[0].id))[:limit]
+
+    def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
+        with self._transaction() as db:  # two ranges use the index, != would not
+            rows = _rows(db, "embedder < ? LIMIT ?", embedder, limit)
+            rows |= _rows(db, "embedder > ? LIMIT ?", embedder, limit - len(rows))
+        return list(rows.values())
+
+    def set_vectors(self, embedder: str, vectors: Mapping[str, bytes]) -> None:
+        with self._transaction("IMMEDIATE") as db:
+            for row_id, vector in vectors.items():
+                _set_vector(db, row_id, embedder, vector)
+
+    def page(self, after_id: str, limit: int) -> list[MemoryRow]:
+        with self._transaction() as db:
+            return list(_rows(db, "id > ? ORDER BY id LIMIT ?", after_id, limit).values())
+
+    def counts(self) -> dict[tuple[str, str, str], int]:
+        query = "SELECT namespace, scope, type, count(*) FROM entries GROUP BY 1, 2, 3"
+        with self._transaction() as db:
+            return {found[:3]: found[3] for found in db.execute(query)}
+
+    def close(self) -> None:
+        self._check_fork()
+        with self._lock:
+            if self._connection is not None:
+                self._connection.close()
+            self._connection, self._cache = None, VectorCache()
+
+    def _check_fork(self) -> None:
+        if self._pid != os.getpid():
+            self._pid, self._lock = os.getpid(), threading.Lock()
+            if self._path != IN_MEMORY:
+                _inherited.append(self._connection)
+                self._connection, self._cache = None, VectorCache()
+
+    @contextmanager
+    def _transaction(self, mode: str = "DEFERRED") -> Iterator[sqlite3.Connection]:
+        self._check_fork()
+        with self._lock:
+            try:
+                db = self._connection = self._connection or _connect(self._path)
+                with db:
+                    db.execute(f"BEGIN {mode}")
+                    yield db
+            except (sqlite3.DatabaseError, OSError) as error:
+                raise ColdStoreUnreachable(
+                    f"The SQLite store {self._path} cannot be used: {error}. Check the file, its "
+                    "folder and the free space.",
+                    store=self._path,
+                ) from error
+
+    def _current_cache(self, db: sqlite3.Connection, embedder: str, size: int) -> VectorCache:
+        """Reads the vectors that any process has added; starts anew when half are deleted."""
+        (rows,) = db.execute("SELECT count(*) FROM entries").fetchone()
+        if self._cache.kind != (embedder, size) or len(self._cache) > 2 * rows + BLOCK:
+            self._cache = VectorCache(embedder, size)
+        added = db.execute(
+            "SELECT key, vector FROM vectors CROSS JOIN entries ON key = vector_key WHERE key > ? "
+            "AND embedder = ? AND typeof(vector) = 'blob' AND length(vector) = ? ORDER BY key",
+            [self._cache.last_key, embedder, size],
+        )
+        while block := added.fetchmany(BLOCK):
+            self._cache.extend(block)
+        return self._cache
+
+
+def _connect(path: str) -> sqlite3.Connection:
+    if not has_full_text():
+        raise InvalidSetting(f"{NO_FULL_TEXT} {GET_FULL_TEXT}", sqlite=sqlite3.sqlite_version)
+    is_new = path != IN_MEMORY and not Path(path).exists()
+    db = sqlite3.connect(path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+    try:
+        if is_new:
+            Path(path).chmod(0o600)
+        db.text_factory = lambda stored: stored.decode(errors="replace")
+        db.execute("PRAGMA synchronous = FULL")  # Redis deletes its copy after the commit
+        db.execute("PRAGMA cache_size = -32000")  # KiB
+        if not db.execute("PRAGMA user_version").fetchone()[0]:
+            db.execute("PRAGMA journal_mode = WAL")  # a frozen writer stops no reader
+            db.executescript(_SCHEMA.format(identity=secrets.token_hex(8)))
+    except BaseException:
+        db.close()
+        raise
+    return db
+
+
+def _put(db: sqlite3.Connection, row: MemoryRow) -> None:
+    forgotten = "SELECT 1 FROM tombstones WHERE id = ? AND version >= ?"
+    if db.execute(forgotten, [row.id, row.version]).fetchone():
+        return
+    stored = db.execute(
+        "SELECT n, version, embedder, vector_key, text FROM entries LEFT JOIN bodies USING (n) "
+        "WHERE id = ?",
+        [row.id],
+    ).fetchone()
+    n, version, embedder, vector_key, text = stored or (None, row.version, "", None, row.text)
+    if version > row.version:
+        return
+    tags = _SEPARATOR.join(("", *row.tags, ""))
+    filtered = (row.type, row.scope, row.namespace, tags, row.importance, row.agreement, row.hidden)
+    n = db.execute(  # REPLACE does not run the trigger
+        "REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        [n, row.id, row.version, *filtered, embedder, vector_key],
+    ).lastrowid
+    db.execute("REPLACE INTO bodies VALUES (?, ?, ?)", [n, row.text, row.record])
+    db.execute("REPLACE INTO words (rowid, terms) VALUES (?, ?)", [n, indexed_terms(row)])
+    if row.vector or text != row.text:
+        _set_vector(db, row.id, row.embedder if row.vector else "", row.vector)
+
+
+def _set_vector(db: sqlite3.Connection, row_id: str, embedder: str, vector: bytes) -> None:
+    if old_key := db.execute("SELECT vector_key FROM entries WHERE id = ?", [row_id]).fetchone():
+        db.execute("DELETE FROM vectors WHERE key = ?", old_key)
+        key = db.execute("INSERT INTO vectors (vector) VALUES (?)", [vector]).lastrowid
+        db.execute(
+            "UPDATE entries SET embedder = ?, vector_key = ? WHERE id = ?", [embedder, key, row_id]
+        )
+
+
+def _rows(db: sqlite3.Connection, condition: str, *values: object) -> dict[int, MemoryRow]:
+    rows = {}
+    for n, *fields in db.execute(_SELECT + condition, values):
+        fields[6] = tuple(str(fields[6]).split(_SEPARATOR)[1:-1])
+        fields[9] = bool(fields[9])
+        rows[n] = MemoryRow(*fields)
+    return rows
+
+
+def _condition(where: RowFilter) -> tuple[str, list[Any]]:
+    parts: list[tuple[str, Any]] = [
+        ("hidden <= ?", where.hidden),
+        ("importance >= ?", where.min_importance or None),
+        ("agreement >= ?", where.min_agreement),
+        ("namespace = ?", where.namespace),
+        (f"type {_IN}", json.dumps(where.types) if where.types else None),
+        (f"scope {_IN}", json.dumps(where.scopes) if where.scopes else None),
+        *(("instr(tags, ?)", f"{_SEPARATOR}{tag}{_SEPARATOR}") for tag in where.tags),
+    ]
+    used = [part for part in parts if part[1] is not None]
+    return " AND ".join(text for text, _ in used), [value for _, value in used]
