@@ -113,6 +113,10 @@ class InvalidValue(InvalidInput):
     """A value for the registry or a log is not JSON, or would read back changed. Convert it."""
 
 
+class InvalidMemoryEntry(InvalidInput):
+    """A text, trace or decision for the memory is malformed. Facts: field to correct."""
+
+
 class InvalidLimit(InvalidInput):
     """A rate, concurrency, budget or weight is invalid. Correct it."""
 
@@ -223,6 +227,10 @@ class MessageNotFound(NotFound):
     """The message is too old, had no receivers, or was never published. Check its id."""
 
 
+class EntryNotFound(NotFound):
+    """No memory entry has this id. Check it; or the entry was forgotten, or has expired."""
+
+
 class LogTrimmed(NotFound):
     """The entries were trimmed from the log. Start from a snapshot. Facts: trimmed_index."""
 
@@ -322,6 +330,10 @@ class ChannelFull(Refused):
 
 class TooFewJudges(Refused):
     """Fewer than 3f+1 judges are, or would be left, on the list. Admit more judges."""
+
+
+class MemoryFull(Refused):
+    """A tier of the memory is full. Forget entries, or check the cold store. Facts: tier."""
 
 
 class LogFull(Refused):

@@ -23,6 +23,7 @@ import coordq
 from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import errors
 from coordq.engine import agent_keys, bus_keys, keys
+from coordq.engine.memory import memory_keys
 from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
 from coordq.work.handlers import type_codec
@@ -341,6 +342,7 @@ def key_table() -> str:
     functions = [
         *inspect.getmembers(keys, inspect.isfunction),
         *inspect.getmembers(bus_keys, inspect.isfunction),
+        *inspect.getmembers(memory_keys, inspect.isfunction),
         *inspect.getmembers(verdict_keys, inspect.isfunction),
         *inspect.getmembers(agent_keys, inspect.isfunction),
     ]

@@ -1,0 +1,53 @@
+"""The Redis keys of the agents' memory, all on shard 0; see `keys.py` and lua/lib/memory.lua."""
+
+from __future__ import annotations
+
+
+def memory_known(root: str) -> str:
+    """The state of each memory entry of any tier, by its digest: HASH."""
+    return f"{root}memory:known"
+
+
+def memory_entry(root: str, entry_id: str) -> str:
+    """The text and the vector of a memory entry: HASH; that of a hot one expires."""
+    return f"{root}memory:entry:{entry_id}"
+
+
+def memory_hot(root: str) -> str:
+    """Hot memory entries: ZSET, score = when they expire, in milliseconds."""
+    return f"{root}memory:hot"
+
+
+def memory_warm(root: str) -> str:
+    """Warm memory entries: ZSET, score = the last add or use, in microseconds."""
+    return f"{root}memory:warm"
+
+
+def memory_indexed(root: str) -> str:
+    """Memory entries whose text is in Redis: ZSET, all of score 0."""
+    return f"{root}memory:indexed"
+
+
+def memory_changes(root: str) -> str:
+    """Ids of memory entries that changed: STREAM, capped."""
+    return f"{root}memory:changes"
+
+
+def memory_forgotten(root: str) -> str:
+    """Tombstones of memory entries: ZSET, score = the last forgotten version."""
+    return f"{root}memory:forgotten"
+
+
+def memory_counts(root: str) -> str:
+    """How many memory entries there are: HASH, by `<namespace> <scope> <type> <tier>`."""
+    return f"{root}memory:counts"
+
+
+def memory_totals(root: str) -> str:
+    """The `bytes` of all hot and warm memory entries: HASH."""
+    return f"{root}memory:totals"
+
+
+def memory_nonces(root: str) -> str:
+    """Recent calls to the memory, so that a repeat has no effect: ZSET, capped."""
+    return f"{root}memory:nonces"

@@ -1,0 +1,133 @@
+--[[
+lib/memory: reads and changes the entries of the agents' memory; shard 0 only. Needs lib/clock.
+
+The id of an entry is its digest. HASH memory:known has the state of each entry in any tier: the FIELDS below, with
+spaces between them. The text is in HASH memory:entry:<id>, until it moves to the cold store. STREAM memory:changes
+has ids only, so that nothing forgotten can be read there.
+]]
+local memory = { root = KEYS[1] .. 'memory:' }
+do
+  local root = memory.root
+  local NUMBERS = 7
+  local FIELDS = {
+    'version', 'created_us', 'count', 'uses', 'used_ms', 'expires_ms', 'bytes',
+    'importance', 'tier', 'namespace', 'scope', 'type', 'superseded_by', 'tags',
+  }
+  local PATTERN = '^' .. string.rep('(%d+) ', NUMBERS) .. '([%d.e-]+) (%l+) ' .. string.rep('([^ ]*) ', 4) .. '(.*)$'
+  local CHANGES_MAX, NONCES_MAX, NONCE_US = 10000, 200000, 3600 * 1000000
+
+  function memory.whole(number) return string.format('%.0f', number) end
+
+  local function group(state) return table.concat({ state.namespace, state.scope, state.type, state.tier }, ' ') end
+
+  local function count(key, field, by)
+    if by == 0 or not field then return end
+    local total = redis.pcall('HINCRBY', root .. key, field, memory.whole(by))
+    if type(total) ~= 'number' or total <= 0 then redis.call('HDEL', root .. key, field) end
+  end
+
+  -- Returns the state of an entry; nil if there is none, or it is damaged.
+  function memory.read(id)
+    local values = { string.match(redis.call('HGET', root .. 'known', id) or '', PATTERN) }
+    if not tonumber(values[NUMBERS + 1] or '') then return nil end
+    local state = {}
+    for at, name in ipairs(FIELDS) do state[name] = at <= NUMBERS and tonumber(values[at]) or values[at] end
+    state.counted_group, state.counted_bytes = group(state), state.bytes
+    return state
+  end
+
+  -- Like read, and nil after the entry's time to live.
+  function memory.live(id)
+    local state = memory.read(id)
+    return state and (state.expires_ms == 0 or state.expires_ms > now) and state or nil
+  end
+
+  function memory.encode(state)
+    local values = {}
+    for at, name in ipairs(FIELDS) do values[at] = at <= NUMBERS and memory.whole(state[name]) or state[name] end
+    return table.concat(values, ' ')
+  end
+
+  -- Stores a state, and keeps the counters right. The version stays, and clients are not notified.
+  function memory.write(id, state)
+    redis.call('HSET', root .. 'known', id, memory.encode(state))
+    if state.counted_group ~= group(state) then
+      count('counts', state.counted_group, -1)
+      count('counts', group(state), 1)
+    end
+    count('totals', 'bytes', state.bytes - (state.counted_bytes or 0))
+    state.counted_group, state.counted_bytes = group(state), state.bytes
+  end
+
+  -- Makes the clients read an entry again. The time tells this change from one that a failover has lost.
+  function memory.changed(id)
+    redis.call('XADD', root .. 'changes', 'MAXLEN', '~', CHANGES_MAX, '*', id, memory.whole(now_us))
+  end
+
+  -- Stores a state under a new version, and notifies the clients.
+  function memory.update(id, state)
+    state.version = math.max(now_us, state.version + 1)
+    memory.write(id, state)
+    memory.changed(id)
+  end
+
+  local function drop_body(id)
+    redis.call('UNLINK', root .. 'entry:' .. id)
+    redis.call('ZREM', root .. 'indexed', id)
+  end
+
+  -- Makes a warm entry cold. With `keep_body` it stays in Redis, and in the indexes of the clients.
+  function memory.unload(id, keep_body)
+    local state = memory.read(id)
+    redis.call('ZREM', root .. 'warm', id)
+    if not (keep_body and state) then drop_body(id) end
+    if not state then return memory.changed(id) end
+    state.tier, state.bytes = 'cold', 0
+    memory.update(id, state)
+  end
+
+  -- Removes an entry from Redis. It leaves no tombstone.
+  function memory.delete(id)
+    local state = memory.read(id)
+    drop_body(id) -- first, as Redis allows it at maxmemory
+    redis.call('HDEL', root .. 'known', id)
+    redis.call('ZREM', root .. 'hot', id)
+    redis.call('ZREM', root .. 'warm', id)
+    if state then
+      count('counts', state.counted_group, -1)
+      count('totals', 'bytes', -state.bytes)
+    end
+    memory.changed(id)
+  end
+
+  -- Removes up to `most` hot entries whose time is over. Returns how many.
+  function memory.expire(most)
+    local ids = redis.call('ZRANGEBYSCORE', root .. 'hot', '-inf', memory.whole(now), 'LIMIT', 0, most)
+    for _, id in ipairs(ids) do memory.delete(id) end
+    return #ids
+  end
+
+  -- Returns {id, state, body, vector, embedder}, with '' for what Redis does not have.
+  function memory.row(id)
+    local state = memory.live(id)
+    local stored = state and redis.pcall('HMGET', root .. 'entry:' .. id, 'body', 'vector', 'embedder') or {}
+    return { id, state and memory.encode(state) or '', stored[1] or '', stored[2] or '', stored[3] or '' }
+  end
+
+  -- Returns the version at which an entry was forgotten, or 0.
+  function memory.forgotten(id) return tonumber(redis.call('ZSCORE', root .. 'forgotten', id) or 0) end
+
+  -- Returns the result, 0 or 1, of an earlier call with this nonce; nil if there was none.
+  function memory.earlier_result(nonce)
+    local score = redis.call('ZSCORE', root .. 'nonces', nonce)
+    return score and tonumber(score) % 2 or nil
+  end
+
+  function memory.keep_result(nonce, result)
+    local key = root .. 'nonces'
+    redis.call('ZADD', key, memory.whole(now_us - now_us % 2 + result), nonce)
+    local old = redis.call('ZCOUNT', key, '-inf', memory.whole(now_us - NONCE_US))
+    local surplus = math.min(10, math.max(old, redis.call('ZCARD', key) - NONCES_MAX))
+    if surplus > 0 then redis.call('ZREMRANGEBYRANK', key, 0, surplus - 1) end
+  end
+end

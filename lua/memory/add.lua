@@ -1,0 +1,100 @@
+--[[
+memory/add: stores an entry, or counts it again if its digest is known in any tier; shard 0 only.
+
+A known entry keeps its text, gains the tags, and has the higher importance and the longer life. A cold one gets warm.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  nonce       of this call
+ARGV[2]  id          the digest
+ARGV[3]  body        JSON
+ARGV[4]  namespace   of the memory
+ARGV[5]  scope       whose entry it is
+ARGV[6]  type        of the entry
+ARGV[7]  importance  0 to 1
+ARGV[8]  tags        with commas between them
+ARGV[9]  ttl_ms      0 for an entry that stays
+ARGV[10] supersedes  the id of the entry that this one replaces, or ''
+ARGV[11] tier_max    how many entries may be hot, and how many warm
+ARGV[12] bytes_max   of the bodies of both together
+ARGV[13] tags_max    of one entry
+
+Returns  {'ok', new, state, body, warm, bytes}
+           new       1 or 0
+           state     see lib/memory; '' if the call is repeated after the entry has gone
+           body      '' unless the stored one is different
+           warm, bytes  what Redis holds now
+         {'full', tier}, {'tags'}, and for ARGV[10] {'missing'} or {'superseded', by}: nothing was stored
+]]
+--- @include lib/clock
+--- @include lib/memory
+local root, nonce, id, body, old_id = memory.root, ARGV[1], ARGV[2], ARGV[3], ARGV[10]
+local key, ttl_ms = root .. 'entry:' .. id, tonumber(ARGV[9])
+local state, stored = memory.live(id), memory.row(id)[3]
+
+local function total_bytes() return tonumber(redis.call('HGET', root .. 'totals', 'bytes') or 0) or 0 end
+
+local function reply(new)
+  local warm = redis.call('ZCARD', root .. 'warm')
+  return { 'ok', new, state and memory.encode(state) or '', stored ~= body and stored or '', warm, total_bytes() }
+end
+
+local earlier = memory.earlier_result(nonce)
+if earlier then return reply(earlier) end
+
+local old = old_id ~= '' and memory.live(old_id)
+if old_id ~= '' and not old then return { 'missing' } end
+if old and old.superseded_by ~= '' and old.superseded_by ~= id then return { 'superseded', old.superseded_by } end
+
+-- A full Redis refuses only the first write of a script, so that one must need memory.
+redis.call('HSETNX', root .. 'totals', 'bytes', 0)
+memory.expire(10)
+
+local new = state and 0 or 1
+if not state then
+  if redis.call('HEXISTS', root .. 'known', id) == 1 then memory.delete(id) end
+  local created_us = math.max(now_us, memory.forgotten(id) + 1)
+  state = {
+    version = created_us - 1, created_us = created_us, count = 0, uses = 0, expires_ms = now, bytes = 0,
+    importance = ARGV[7], namespace = ARGV[4], scope = ARGV[5], type = ARGV[6], superseded_by = '', tags = '',
+  }
+end
+
+local tags, seen = {}, {}
+for tag in string.gmatch(state.tags .. ',' .. ARGV[8], '[^,]+') do
+  if not seen[tag] then seen[tag], tags[#tags + 1] = true, tag end
+end
+if #tags > tonumber(ARGV[13]) then return { 'tags' } end
+
+local tier = ttl_ms > 0 and state.expires_ms > 0 and 'hot' or 'warm'
+local bytes = stored == '' and #body or #stored
+if tier ~= state.tier then
+  local too_many = redis.call('ZCARD', root .. tier) >= tonumber(ARGV[11])
+  if too_many or total_bytes() - state.bytes + bytes > tonumber(ARGV[12]) then return { 'full', tier } end
+end
+
+if stored == '' then
+  redis.call('UNLINK', key)
+  redis.call('HSET', key, 'body', body)
+end
+if tier == 'hot' then
+  state.expires_ms = math.max(state.expires_ms, now + ttl_ms)
+  redis.call('PEXPIREAT', key, memory.whole(state.expires_ms))
+  redis.call('ZADD', root .. 'hot', memory.whole(state.expires_ms), id)
+else
+  state.expires_ms = 0
+  redis.call('PERSIST', key)
+  redis.call('ZREM', root .. 'hot', id)
+  redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
+end
+redis.call('ZADD', root .. 'indexed', 0, id)
+if tonumber(ARGV[7]) > tonumber(state.importance) then state.importance = ARGV[7] end
+state.tier, state.bytes, state.tags = tier, bytes, table.concat(tags, ',')
+state.count, state.used_ms = state.count + 1, now
+if old and old.superseded_by == '' then
+  old.superseded_by, state.superseded_by = id, ''
+  memory.update(old_id, old)
+end
+memory.update(id, state)
+memory.keep_result(nonce, new)
+return reply(new)

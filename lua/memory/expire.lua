@@ -1,0 +1,10 @@
+--[[
+memory/expire: removes what is left of up to 50 hot entries whose time to live is over; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+Returns  how many were removed
+]]
+--- @include lib/clock
+--- @include lib/memory
+return memory.expire(50)

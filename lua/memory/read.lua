@@ -1,0 +1,19 @@
+--[[
+memory/read: returns entries by id, until the reply has 1 MB; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1...]           ids, at most 100
+
+Returns  {{id, state, body, vector, embedder}, ...} for the first ids, see lib/memory
+]]
+--- @include lib/clock
+--- @include lib/memory
+local BYTES_MAX = 1000000
+local rows, bytes = {}, 0
+for at, id in ipairs(ARGV) do
+  rows[at] = memory.row(id)
+  bytes = bytes + #rows[at][3] + #rows[at][4]
+  if bytes >= BYTES_MAX then break end
+end
+return rows

@@ -1,0 +1,26 @@
+--[[
+memory/read_changes: returns the ids of the entries that changed after a cursor; shard 0 only.
+
+A cursor names a change by its stream id, entry and time. If the stream does not have just that change, it was trimmed
+or lost in a failover, and the caller must compare all versions: see memory/list_versions.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  cursor      from the last call, or ''
+
+Returns  {status, cursor, ids}
+         status      'done'; 'more' if further changes wait; 'lost', with the cursor of the newest change
+]]
+local PAGE = 500
+local key = KEYS[1] .. 'memory:changes'
+
+local function cursor(change) return change and change[1] .. ' ' .. table.concat(change[2], ' ') or '' end
+
+local from = string.match(ARGV[1], '^%d+%-%d+')
+local changes = from and redis.call('XRANGE', key, from, '+', 'COUNT', PAGE) or {}
+if not from or cursor(changes[1]) ~= ARGV[1] then
+  return { 'lost', cursor(redis.call('XREVRANGE', key, '+', '-', 'COUNT', 1)[1]), {} }
+end
+local ids = {}
+for at = 2, #changes do ids[at - 1] = changes[at][2][1] end
+return { #changes == PAGE and 'more' or 'done', cursor(changes[#changes]), ids }

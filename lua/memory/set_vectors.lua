@@ -1,0 +1,21 @@
+--[[
+memory/set_vectors: stores vectors with the name of their embedder, for entries that are still in Redis; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  embedder    its name
+ARGV[2...]           id and vector of each entry; at most 100
+
+Returns  1
+]]
+--- @include lib/clock
+--- @include lib/memory
+for at = 2, #ARGV, 2 do
+  local id = ARGV[at]
+  local key, state = memory.root .. 'entry:' .. id, memory.live(id)
+  if state and redis.pcall('HEXISTS', key, 'body') == 1 and redis.call('HGET', key, 'embedder') ~= ARGV[1] then
+    redis.call('HSET', key, 'embedder', ARGV[1], 'vector', ARGV[at + 1])
+    memory.update(id, state)
+  end
+end
+return 1

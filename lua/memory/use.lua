@@ -1,0 +1,37 @@
+--[[
+memory/use: confirms which results of a search are still valid, and counts their use; shard 0 only.
+
+An index or a cold store may be behind. So this decides what is forgotten, superseded or expired.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  nonce       of this call; '' counts no use, and writes nothing
+ARGV[2]  limit       how many to confirm
+ARGV[3]  superseded  1 confirms superseded entries too, else 0
+ARGV[4...]           id, version and tier of each result, best first; at most 100
+
+Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
+]]
+--- @include lib/clock
+--- @include lib/memory
+local nonce, limit, rows = ARGV[1], tonumber(ARGV[2]), {}
+local counts = nonce ~= '' and not memory.earlier_result(nonce)
+if counts then memory.keep_result(nonce, 0) end
+for at = 4, #ARGV, 3 do
+  if #rows == limit then break end
+  local id = ARGV[at]
+  local state = memory.live(id)
+  if tonumber(ARGV[at + 1]) > memory.forgotten(id) then
+    if state and (state.superseded_by == '' or ARGV[3] == '1') then
+      if counts then
+        state.uses, state.used_ms = state.uses + 1, now
+        memory.write(id, state)
+        redis.call('ZADD', memory.root .. 'warm', 'XX', memory.whole(now_us), id)
+      end
+      rows[#rows + 1] = { id, memory.encode(state) }
+    elseif not state and ARGV[at + 2] == 'cold' then
+      rows[#rows + 1] = { id, '' }
+    end
+  end
+end
+return rows
