@@ -65,6 +65,11 @@ if TYPE_CHECKING:
     from coordq.fleet.semantic.router import SemanticRouter as SemanticRouter
     from coordq.fleet.topology.topology import Topology as Topology
     from coordq.ids import new_id as new_id
+    from coordq.state.memory.entry import AddedEntry as AddedEntry
+    from coordq.state.memory.entry import MemoryEntry as MemoryEntry
+    from coordq.state.memory.entry import MemoryStats as MemoryStats
+    from coordq.state.memory.records import ConsensusRecord as ConsensusRecord
+    from coordq.state.memory.records import ExpertVote as ExpertVote
     from coordq.work.flow.flow import Flow as Flow
     from coordq.work.flow.step import Step as Step
     from coordq.work.flow.synthesis import AgentAnswer as AgentAnswer
@@ -148,6 +153,11 @@ _MODULE_OF = {
     "AsyncLeaderTerm": "coordq.client.async_api.coordination.leader_term",
     "ConsensusGroup": "coordq.client.sync_api.coordination.consensus",
     "ConsensusLog": "coordq.client.sync_api.coordination.consensus_log",
+    "AddedEntry": "coordq.state.memory.entry",
+    "MemoryEntry": "coordq.state.memory.entry",
+    "MemoryStats": "coordq.state.memory.entry",
+    "ConsensusRecord": "coordq.state.memory.records",
+    "ExpertVote": "coordq.state.memory.records",
     "LeaderInfo": "coordq.consensus.election",
     "LeaderTerm": "coordq.client.sync_api.coordination.leader_term",
     "LogEntry": "coordq.consensus.log",

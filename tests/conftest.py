@@ -85,6 +85,7 @@ def _plain_environment() -> None:
     """A developer's own COORDQ_ settings do not leak into tests."""
     for name in [name for name in os.environ if name.startswith("COORDQ_")]:
         del os.environ[name]
+    os.environ["COORDQ_MEMORY_EMBEDDER"] = "none"  # a test that wants a model asks for it
 
 
 @pytest.fixture(autouse=True)

@@ -52,7 +52,7 @@ class SentenceEncoder:
                 "lexical.",
                 embedder=self.name,
             )
-        model = model or settings.get("SEMANTIC_MODEL") or MODEL
+        self.model = model = model or settings.get("SEMANTIC_MODEL") or MODEL
         try:
             self._tokenizer, self._transformer = _load(model)
         except Exception as error:  # the errors of these libraries have no other common class

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from coordq.client.async_api.coordination.gossip import AsyncGossipAPI
     from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
     from coordq.client.async_api.coordination.verdicts import AsyncVerdictsAPI
+    from coordq.client.async_api.state.memory import AsyncMemoryAPI
 
 
 class AsyncClient(AsyncAPIBase):
@@ -100,6 +101,13 @@ class AsyncClient(AsyncAPIBase):
         return self._consensus
 
     @cached_property
+    def memory(self) -> AsyncMemoryAPI:
+        """What the agents decided, tried and learned."""
+        from coordq.client.async_api.state.memory import AsyncMemoryAPI
+
+        return AsyncMemoryAPI(self._engine)
+
+    @cached_property
     def judges(self) -> AsyncJudgesAPI:
         """The signed list of the agents that may sign verdicts."""
         from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
@@ -142,6 +150,8 @@ class AsyncClient(AsyncAPIBase):
             await self._consensus.close()
         if "_gossip" in vars(self):
             await self._gossip.close()
+        if "memory" in vars(self):
+            await self.memory.close()
         await self.bus.close()
         await self.tasks.close()
         await self.flows.close()

@@ -33,6 +33,8 @@ from coordq.work.events import Event
 from coordq.work.queue import NamespaceStats
 
 if TYPE_CHECKING:
+    from coordq.client.sync_api.state.memory import MemoryAPI
+
     from coordq.client.sync_api.coordination.consensus import ConsensusAPI
     from coordq.client.sync_api.coordination.gossip import GossipAPI
     from coordq.client.sync_api.coordination.judges import JudgesAPI
@@ -101,6 +103,13 @@ class Client(APIBase):
         return self._consensus
 
     @cached_property
+    def memory(self) -> MemoryAPI:
+        """What the agents decided, tried and learned."""
+        from coordq.client.sync_api.state.memory import MemoryAPI
+
+        return MemoryAPI(self._engine)
+
+    @cached_property
     def judges(self) -> JudgesAPI:
         """The signed list of the agents that may sign verdicts."""
         from coordq.client.sync_api.coordination.judges import JudgesAPI
@@ -143,6 +152,8 @@ class Client(APIBase):
             self._consensus.close()
         if "_gossip" in vars(self):
             self._gossip.close()
+        if "memory" in vars(self):
+            self.memory.close()
         self.bus.close()
         self.tasks.close()
         self.flows.close()

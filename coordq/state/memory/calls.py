@@ -62,7 +62,7 @@ def read_state(state: bytes) -> dict[str, Any]:
 
 
 def read_rows(rows: Sequence[Sequence[bytes]]) -> list[StoredEntry]:
-    """Reads the rows of lua/lib/memory.lua. Those without a body, and damaged ones, are left out."""
+    """Reads rows of lua/lib/memory.lua. Those without a body, and damaged ones, are left out."""
 
     def read_row(
         entry_id: bytes, state: bytes, body: bytes, vector: bytes, name: bytes

@@ -1,0 +1,334 @@
+"""`client.memory`: what agents decided, tried and learned."""
+
+# ruff: noqa: A002, PLR0917 - `type` and the other arguments are the fields of an entry
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any, Final, Self
+
+from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.async_api.concurrency import per_loop, run_in_thread
+from coordq.client.async_api.state.memory_index import AsyncMemoryIndex
+from coordq.client.memory import operations
+from coordq.client.memory.memory_embedder import MemoryEmbedder
+from coordq.client.memory.search import LIMIT_MAX, MemorySearch
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.memory.rows import RowFilter
+from coordq.errors import InvalidMemoryEntry, InvalidOption, ReadOnly, RedisFull
+from coordq.names import check_name
+from coordq.number_validation import whole
+from coordq.similarity.embedder import Embedding
+from coordq.state.memory import calls, records, validation
+from coordq.state.memory.entry import AddedEntry, MemoryEntry, MemoryStats, new_entry
+from coordq.state.memory.records import ConsensusRecord, ExpertVote
+from coordq.state.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
+
+EMBED_S: Final = 0.25
+"""For so long a search embeds entries that have no vector yet."""
+
+
+class AsyncMemoryAPI(AsyncAPIBase):
+    """The memory that all agents of a fleet share. It needs no model and no search server.
+
+    Bad arguments raise a subclass of InvalidInput, and nothing is stored.
+    """
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        super().__init__(engine)
+        self._index = per_loop(lambda: AsyncMemoryIndex(engine))
+        self._embedder = MemoryEmbedder()
+        self._memory_namespace = "default"
+        self._agent: str | None = None
+        self._team: str | None = None
+
+    def using(
+        self,
+        namespace: str | None = None,
+        *,
+        agent: str | None = None,
+        team: str | None = None,
+        embedder: Embedding = None,
+    ) -> Self:
+        """Returns a view with other defaults; what is not given stays. It costs no call.
+
+        namespace: a separate part of the memory, such as a project's; at first "default".
+        agent, team: their scopes are searched together with "global". The agent is the author.
+        embedder: an embedder, a function of a list of texts, "semantic", "lexical" or "none".
+        """
+        view, changes = copy(self), dict[str, object]()
+        for kind, name in (("memory_namespace", namespace), ("agent", agent), ("team", team)):
+            if name is not None:
+                changes[f"_{kind}"] = check_name(kind.replace("_", " "), name)
+        if embedder is not None:
+            changes["_embedder"] = MemoryEmbedder(embedder)
+        vars(view).update(changes)
+        return view
+
+    async def add(
+        self,
+        content: str,
+        type: str = "episodic",
+        importance: float = 0.5,
+        tags: Iterable[str] = (),
+        scope: str | None = None,
+        *,
+        data: Mapping[str, Any] | None = None,
+        ttl: float | timedelta | None = None,
+    ) -> AddedEntry:
+        """Remembers a text, and returns the entry and whether it is new.
+
+        A known entry is counted again; it gains the tags, and keeps the higher importance and the
+        longer life. Case and white space make no new entry; another type, scope or data does.
+
+        type: working, episodic, semantic, procedural, refinement_trace or expert_consensus.
+        importance: from 0 to 1. tags: up to 32.
+        scope: "global" (default), "team:<name>", "agent:<name>"; "team" and "agent" are the view's.
+        data: JSON that is kept with it; its texts are searched too. With the content at most 1 MiB.
+        ttl: seconds after which it is gone; such an entry is hot. An hour for `working`, else none.
+
+        Raises PayloadTooLarge, MemoryFull, RedisFull.
+        """
+        entry = new_entry(
+            content,
+            type=type,
+            importance=importance,
+            tags=tags,
+            scope=GLOBAL if scope is None else self._scope(scope),
+            namespace=self._memory_namespace,
+            data=data,
+            author=self._agent,
+        )
+        return await self._store(entry, ttl)
+
+    async def _store(
+        self, entry: MemoryEntry, ttl: float | timedelta | None, supersedes: str = ""
+    ) -> AddedEntry:
+        return await self._engine.run(calls.add(entry, ttl=ttl, supersedes=supersedes))
+
+    async def get(self, entry_id: str, /) -> MemoryEntry:
+        """Returns an entry of any tier, scope and namespace, also a superseded one.
+
+        This does not count as a use. Raises EntryNotFound.
+        """
+        found = await self._engine.run(calls.read([validation.check_id(entry_id)]))
+        if not found:
+            raise calls.not_found(entry_id)
+        return found[0].entry
+
+    async def forget(self, entry_id: str, /) -> bool:
+        """Removes an entry from all tiers, for all clients. Returns whether there was one.
+
+        Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms.
+        """
+        found, _version = await self._run(operations.forget(validation.check_id(entry_id)))
+        return found
+
+    async def supersede(
+        self,
+        entry_id: str,
+        /,
+        content: str,
+        *,
+        type: str | None = None,
+        importance: float | None = None,
+        tags: Iterable[str] | None = None,
+        scope: str | None = None,
+        data: Mapping[str, Any] | None = None,
+        ttl: float | timedelta | None = None,
+    ) -> AddedEntry:
+        """Adds an entry and hides an older one from searches, in one step.
+
+        Type, importance, tags and scope are those of the old entry unless given; see `add`. The old
+        one stays hidden if it is added again, and `get` shows its `superseded_by`.
+
+        Raises EntryNotFound, and Conflict if another entry has superseded it.
+        """
+        old = await self.get(entry_id)
+        entry = new_entry(
+            content,
+            type=old.type if type is None else type,
+            importance=old.importance if importance is None else importance,
+            tags=old.tags if tags is None else tags,
+            scope=old.scope if scope is None else self._scope(scope),
+            namespace=old.namespace,
+            data=data,
+            author=self._agent,
+        )
+        if entry.id == old.id:
+            raise InvalidMemoryEntry(
+                f"The entry {old.id} cannot supersede itself. Change more than case and white "
+                "space, or forget it and add it again.",
+                field="content",
+            )
+        return await self._store(entry, ttl, old.id)
+
+    async def search(
+        self,
+        text: str = "",
+        type: str | Iterable[str] | None = None,
+        tags: Iterable[str] = (),
+        min_importance: float = 0.0,
+        scope: str | Iterable[str] | None = None,
+        limit: int = 10,
+        *,
+        tiers: Iterable[str] = TIERS,
+        count_use: bool = True,
+    ) -> list[MemoryEntry]:
+        """Returns the entries that fit a text best: by words and, with an embedder, by meaning.
+
+        text: plain words, without operators; "" returns the entries that changed last.
+        type: one or several. tags: an entry must have all. limit: 1 to 1,000.
+        scope: one, several, or "*" for all. Default: "global", and the view's team and agent.
+        tiers: which of "hot", "warm" and "cold" are searched.
+        count_use: whether the results count as used, which keeps them warm for longer.
+        """
+        where = replace(
+            self._filter(tags, scope),
+            types=tuple(check_choice("type", one, TYPES) for one in one_or_many(type)),
+            min_importance=validation.check_fraction("min_importance", min_importance),
+        )
+        chosen = tuple({check_choice("tiers", tier, TIERS) for tier in one_or_many(tiers)})
+        return await self._search(MemorySearch(text, where, limit, chosen or TIERS, count_use))
+
+    async def _search(self, search: MemorySearch) -> list[MemoryEntry]:
+        validation.check_text("text", search.text, may_be_empty=True)
+        whole("limit", search.limit, 1, LIMIT_MAX)
+        embedder = self._embedder
+        if search.text.strip() and embedder.enabled and await run_in_thread(embedder.load):
+            (search.vector,) = await run_in_thread(lambda: embedder.embed([search.text]))
+            search.embedder, search.min_similarity = embedder.name, embedder.threshold
+            with suppress(RedisFull, ReadOnly):
+                await self._embed_some()
+        async with self._index.get().current() as index:
+            await run_in_thread(lambda: search.collect(index.stores_of(search.tiers)))
+        return await self._run(search.results())
+
+    async def embed(self) -> int:
+        """Gives all entries in Redis a vector of this embedder. Returns how many had none.
+
+        `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
+        is found by its words only. So call this after many adds. Without an embedder it returns 0.
+        """
+        done: set[str] = set()
+        if await run_in_thread(self._embedder.load):
+            while ids := await self._embed_some() - done:
+                done |= ids
+        return len(done)
+
+    async def _embed_some(self) -> set[str]:
+        name = self._embedder.name
+        async with self._index.get().current() as index:
+            rows = [
+                row for one in index.stores_of(TIERS) for row in one.unembedded(name, calls.PAGE)
+            ]
+        if not rows:
+            return set()
+        vectors = await run_in_thread(
+            lambda: self._embedder.embed_rows(rows[: calls.PAGE], EMBED_S)
+        )
+        await self._engine.run(calls.set_vectors(name, vectors))
+        return set(vectors)
+
+    async def trace(
+        self,
+        task_id: str,
+        iterations: Sequence[Any] | int,
+        final_result: Any,
+        success: bool,  # noqa: FBT001 - a fact, not a switch
+        duration_ms: float,
+        tags: Iterable[str] = (),
+        *,
+        importance: float = 0.5,
+        scope: str | None = None,
+    ) -> AddedEntry:
+        """Remembers how a result was refined, as a `refinement_trace`; see `add`.
+
+        iterations: a list of any JSON values, or only their number.
+        The entry's `data` has the first five arguments, with a list, and `iteration_count`.
+        """
+        text, data = records.trace_fields(task_id, iterations, final_result, success, duration_ms)
+        return await self.add(text, "refinement_trace", importance, tags, scope, data=data)
+
+    async def consensus(
+        self,
+        decision: str,
+        votes: Iterable[ExpertVote | Mapping[str, Any]] | Mapping[str, int],
+        rationale: str = "",
+        tags: Iterable[str] = (),
+        *,
+        importance: float = 0.5,
+        scope: str | None = None,
+    ) -> AddedEntry:
+        """Remembers a decision with each vote and reason, as an `expert_consensus`; see `add`.
+
+        votes: an ExpertVote, or a dict of its fields, for each agent; or only counts, such as
+            `{"for": 3, "against": 1}`. The same decision with other votes is another entry.
+        """
+        validation.check_text("decision", decision)
+        data = records.consensus_data(votes, rationale)
+        return await self.add(decision, "expert_consensus", importance, tags, scope, data=data)
+
+    async def search_consensus(
+        self,
+        text: str = "",
+        min_agreement: float = 0.0,
+        tags: Iterable[str] = (),
+        limit: int = 10,
+        *,
+        scope: str | Iterable[str] | None = None,
+    ) -> list[ConsensusRecord]:
+        """Returns decisions with their votes and dissent, like `search`; reasons are searched too.
+
+        min_agreement: the least share of votes for the decision, from 0 to 1.
+        """
+        where = replace(
+            self._filter(tags, scope),
+            types=("expert_consensus",),
+            min_agreement=validation.check_fraction("min_agreement", min_agreement),
+        )
+        found = await self._search(MemorySearch(text, where, limit, TIERS))
+        return [records.read_consensus(entry) for entry in found]
+
+    async def stats(self) -> MemoryStats:
+        """Returns the number of entries in this namespace by tier and type, and how it ranks."""
+        counts = await self._run(operations.count_by(self._namespace, self._memory_namespace))
+        hot, warm, cold = (counts["tier"].get(tier, 0) for tier in TIERS)
+        return MemoryStats(hot, warm, cold, counts["type"], self._embedder.ranking)
+
+    async def namespaces(self) -> dict[str, int]:
+        """Returns the namespaces of the memory that have entries, and how many."""
+        return (await self._run(operations.count_by(self._namespace, None)))["namespace"]
+
+    async def scopes(self) -> dict[str, int]:
+        """Returns the scopes of this namespace that have entries, and how many."""
+        counts = await self._run(operations.count_by(self._namespace, self._memory_namespace))
+        return counts["scope"]
+
+    async def close(self) -> None:
+        """Frees the index. The client does this when it closes."""
+        await self._index.close()
+
+    def _scope(self, scope: object) -> str:
+        if scope not in ("agent", "team"):
+            return validation.check_scope(scope)
+        name = self._agent if scope == "agent" else self._team
+        if name is None:
+            raise InvalidOption(
+                f"scope={scope!r} needs a name: give '{scope}:<name>', or call using({scope}=...).",
+                option="scope",
+            )
+        return f"{scope}:{name}"
+
+    def _filter(self, tags: object, scope: object) -> RowFilter:
+        own = [kind for kind, name in (("team", self._team), ("agent", self._agent)) if name]
+        scopes = one_or_many(scope) or (GLOBAL, *own)
+        return RowFilter(
+            namespace=self._memory_namespace,
+            scopes=() if "*" in scopes else tuple(map(self._scope, scopes)),
+            tags=validation.check_tags(tags),
+        )
