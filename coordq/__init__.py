@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from coordq.client.async_api.delivery import AsyncDelivery as AsyncDelivery
     from coordq.client.async_api.flows import AsyncFlowHandle as AsyncFlowHandle
     from coordq.client.async_api.sessions import AsyncSession as AsyncSession
+    from coordq.client.async_api.state.claimed_task import AsyncClaimedTask as AsyncClaimedTask
     from coordq.client.async_api.subscription import AsyncSubscription as AsyncSubscription
     from coordq.client.async_api.tasks import AsyncTaskHandle as AsyncTaskHandle
     from coordq.client.async_client import AsyncClient as AsyncClient
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from coordq.client.sync_api.delivery import Delivery as Delivery
     from coordq.client.sync_api.flows import FlowHandle as FlowHandle
     from coordq.client.sync_api.sessions import Session as Session
+    from coordq.client.sync_api.state.claimed_task import ClaimedTask as ClaimedTask
     from coordq.client.sync_api.subscription import Subscription as Subscription
     from coordq.client.sync_api.tasks import TaskHandle as TaskHandle
     from coordq.consensus.byzantine.certificate import Certificate as Certificate
@@ -98,6 +100,7 @@ _MODULE_OF = {
     "ConsensusAdvice": "coordq.fleet.consensus_advice",
     "Agent": "coordq.work.handlers.agent",
     "AgentAnswer": "coordq.work.flow.synthesis",
+    "AsyncClaimedTask": "coordq.client.async_api.state.claimed_task",
     "AsyncClient": "coordq.client.async_client",
     "AsyncDelivery": "coordq.client.async_api.delivery",
     "AsyncFlowHandle": "coordq.client.async_api.flows",
@@ -109,6 +112,7 @@ _MODULE_OF = {
     "RouteCacheOptions": "coordq.fleet.semantic.cache",
     "CausalContext": "coordq.causal_clock",
     "Certificate": "coordq.consensus.byzantine.certificate",
+    "ClaimedTask": "coordq.client.sync_api.state.claimed_task",
     "Client": "coordq.client.client",
     "Context": "coordq.work.handlers.context",
     "CoordqError": "coordq.errors",

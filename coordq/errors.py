@@ -110,7 +110,7 @@ class InvalidMessage(InvalidInput):
 
 
 class InvalidValue(InvalidInput):
-    """A value for the registry or a log is not JSON, or would read back changed. Convert it."""
+    """A value or result to be stored is not JSON, or would read back changed. Convert it."""
 
 
 class InvalidMemoryEntry(InvalidInput):

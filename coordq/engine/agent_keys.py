@@ -41,3 +41,18 @@ def offline_agents(root: str) -> str:
 def stand_ins(root: str) -> str:
     """Stand-ins of agents: HASH, name to `<stand-in> <who> <since_ms>`; shard 0 only."""
     return f"{root}stand-ins"
+
+
+def agent_totals(root: str) -> str:
+    """What agents have done: HASH of `<succeeded> <failed> <worked_ms>`, capped; shard 0 only."""
+    return f"{root}agent-totals"
+
+
+def agent_totals_updated(root: str) -> str:
+    """When the totals of each agent last grew: ZSET, capped; shard 0 only."""
+    return f"{root}agent-totals:updated"
+
+
+def agent_counts(root: str, source: str) -> str:
+    """What a worker or a claim has added to the totals: HASH, expires; shard 0 only."""
+    return f"{root}agent-counts:{source}"

@@ -7,12 +7,13 @@ ARGV[1]  since     the revision that the caller has; 0: none
 ARGV[2]  live      1: also what the workers report | 0: without
 
 Returns  {now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, text, ...},
-         {name, since_ms, ...}, {info, ...}}
+         {name, since_ms, ...}, {info, ...}, {name, totals, ...}}
          all       1: these are all known agents | 0: only those that changed
          record    see lib/agents; false when it was deleted
          the next three are the HASHes stand-ins, external-agents and offline-agents, the latter two false when
                    nothing changed and `live` is 0
          info      of each known worker, as in work/heartbeat; false unless asked for
+         totals    see fleet/add_agent_totals; false when `live` is 0
 ]]
 --- @include lib/clock
 local since, moved_key = tonumber(ARGV[1]), KEYS[1] .. 'agents:moved'
@@ -42,5 +43,5 @@ if ARGV[2] == '1' then
 end
 return {
   now, string.format('%.0f', revision), all and 1 or 0, records, redis.call('HGETALL', KEYS[1] .. 'stand-ins'),
-  external, offline, infos,
+  external, offline, infos, ARGV[2] == '1' and redis.call('HGETALL', KEYS[1] .. 'agent-totals'),
 }

@@ -35,6 +35,8 @@ if ARGV[2] == '0' then return { 'gone', left } end
 for _, worker in ipairs(paired_with(KEYS[1] .. 'agent-workers', name)) do remove_pair(worker, name) end
 redis.call('HDEL', KEYS[1] .. 'agents', name)
 redis.call('HDEL', KEYS[1] .. 'offline-agents', name)
+redis.call('HDEL', KEYS[1] .. 'agent-totals', name)
+redis.call('ZREM', KEYS[1] .. 'agent-totals:updated', name)
 end_stand_in(name, 'it is forgotten')
 local stand_ins = redis.call('HGETALL', KEYS[1] .. 'stand-ins')
 for i = 1, #stand_ins, 2 do

@@ -97,7 +97,7 @@ class AsyncAgentsAPI(AsyncAPIBase):
     async def unregister(self, name: str, *, forget: bool = False) -> bool:
         """Marks an agent outside of workers as offline. Returns whether that changed anything.
 
-        forget: deletes it from the registry; possible for any agent that no worker hosts now.
+        forget: deletes it and its statistics; possible for any agent that no worker hosts now.
         Raises AgentNotFound, Refused for an agent that workers host; with `forget` NotReplicated.
         """
         return await self._run(agents.unregister(self._store, name, forget=forget))
@@ -184,10 +184,10 @@ class AsyncAgentsAPI(AsyncAPIBase):
     async def stats(self) -> tuple[AgentStats, ...]:
         """Returns successes, failures, durations and running tasks of each agent.
 
-        They count from the start of the workers that are alive; while a supervisor leads, also for
-        the last minute.
+        They outlive workers, which add to them once per heartbeat, and include the runs of agents
+        outside workers. While a supervisor leads, there are also rates of the last minute.
         """
-        return await self._run(fleet.agent_stats())
+        return await self._run(fleet.agent_stats(self._namespace))
 
     async def set_stand_in(self, name: str, stand_in: str | None, *, by: str = "operator") -> None:
         """Lets `stand_in` act for an agent until that is online again. None ends it.

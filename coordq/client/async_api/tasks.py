@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 from uuid import uuid4
 
 from coordq.blocking_waits import check_may_wait
@@ -15,11 +16,13 @@ from coordq.client.async_api.batcher import AsyncBatcher
 from coordq.client.async_api.completion_waiter import AsyncCompletionWaiter
 from coordq.client.async_api.concurrency import per_loop
 from coordq.client.async_api.progress_poller import AsyncProgressPoller
+from coordq.client.async_api.state.claimed_task import AsyncClaimedTask
 from coordq.client.completion import TASKS
 from coordq.client.operations import approvals, dead_letters, dependencies, explain, follow, tasks
 from coordq.client.result import result_of
 from coordq.client.task_builder import Item, TaskBuilder, split_item
 from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import InvalidOption
 from coordq.number_validation import whole
 from coordq.work import claim, enqueue, queries
 from coordq.work.cancel import Cancellation
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from coordq.work.verdicts.verdict import VerdictRequest
 
 R = TypeVar("R")
+CLAIM_LEASE_S: Final = 60.0
 
 
 class AsyncTaskHandle(Generic[R]):
@@ -306,21 +310,90 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         return await self._run(dead_letters.retry_task(task_id))
 
+    @overload
     async def claim(
         self, task_id: str, *, expected_version: int | None = None, claimant: str
-    ) -> Claim:
+    ) -> Claim: ...
+
+    @overload
+    async def claim(
+        self,
+        *,
+        claimant: str,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        names: Collection[str] = (),
+        queues: Collection[str] = (),
+        lease: float | timedelta = CLAIM_LEASE_S,
+        wait: float | timedelta | None = 0,
+    ) -> AsyncClaimedTask | None: ...
+
+    async def claim(
+        self,
+        task_id: str | EllipsisType = ...,
+        *,
+        expected_version: int | None = None,
+        claimant: str,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        names: Collection[str] = (),
+        queues: Collection[str] = (),
+        lease: float | timedelta = CLAIM_LEASE_S,
+        wait: float | timedelta | None = 0,
+    ) -> Claim | AsyncClaimedTask | None:
         """Claims one task, which the caller then runs itself, without a worker.
 
+        Without `task_id` it returns the most urgent task that fits, or None if none may start.
+        claimant: the name of the agent, by which its statistics are kept.
+        role, capabilities: what the agent has. A task fits if it requires nothing else.
+        names: only tasks of these names. Default: any, also those that workers have handlers for.
+        queues: the first ones are preferred. Default: the queue "default".
+        lease: seconds without a beat after which the task is back, from 0.1 to 12 hours.
+        wait: seconds to wait for a task. None: without limit.
+
+        With `task_id` it claims that task for 10 seconds; go on with `claimed(claim.key)`.
         expected_version: the version that the caller saw; another one is a Conflict.
 
-        Raises Conflict, TaskNotFound.
+        Raises InvalidName, InvalidOption, InvalidTime; with `task_id` Conflict, TaskNotFound.
         """
+        if isinstance(task_id, EllipsisType):
+            from coordq.client.claims.claim_next import claim_next, make_claimant
+
+            if expected_version is not None:
+                raise InvalidOption("expected_version needs a task_id.", option="expected_version")
+            agent = make_claimant(
+                claimant,
+                role=role,
+                capabilities=capabilities,
+                names=names,
+                queues=queues,
+                lease=lease,
+            )
+            wait_s = arguments.timeout("wait", wait)
+            held = await self._run(claim_next(self._namespace, self._shards, agent, wait_s))
+            return None if held is None else AsyncClaimedTask(self._engine, held)
+        if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
+            raise InvalidOption(
+                "A claim by task_id takes only claimant and expected_version.", option="task_id"
+            )
         queries.check_task_id(task_id)
         version = -1 if expected_version is None else whole("expected_version", expected_version)
         arguments.claimant(claimant)
         return await self._engine.run(
             claim.claim_one(task_id, version=version, claimant=claimant, nonce=uuid4().hex)
         )
+
+    async def claimed(self, token: str) -> AsyncClaimedTask:
+        """Returns a task that was claimed before, also by another process, and renews its lease.
+
+        token: that of a claimed task, or the `key` of a claim by id.
+
+        Raises InvalidOption, StaleClaim.
+        """
+        from coordq.client.claims.held_claim import from_token
+
+        held = await self._run(from_token(self._namespace, self._shards, token))
+        return AsyncClaimedTask(self._engine, held)
 
     # -- approvals and signals -----------------------------------------------------------------
 

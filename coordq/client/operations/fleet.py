@@ -6,13 +6,15 @@ from dataclasses import replace
 
 from coordq.client.consensus import fleet_settings
 from coordq.client.consensus.fleet_store import FleetStore
-from coordq.client.operations.operation import Operation
+from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.durations import format_duration
+from coordq.engine import agent_keys, keys
 from coordq.errors import InvalidOption, Refused, WorkerNotFound
 from coordq.fleet import read_only as fleet_read_only
 from coordq.fleet import spawner_registry
 from coordq.fleet.agents import stats as agent_statistics
 from coordq.fleet.agents.stats import AgentStats
+from coordq.fleet.agents.totals import read_totals
 from coordq.fleet.election import LeadershipStatus, get_leader
 from coordq.fleet.leader_events import add_leader_events
 from coordq.fleet.leader_reports import get_leader_reports
@@ -40,11 +42,12 @@ def status() -> Operation[FleetStatus]:
     return replace(found, consensus=binding.url or None)
 
 
-def agent_stats() -> Operation[tuple[AgentStats, ...]]:
+def agent_stats(namespace: str) -> Operation[tuple[AgentStats, ...]]:
     """Reads the statistics of all agents."""
     infos: list[dict[str, object]] = yield agent_statistics.get_worker_infos()
     reports: dict[str, dict[str, object]] = yield get_leader_reports("rates")
-    return agent_statistics.summarize(infos, reports.get("rates"))
+    stored = yield RedisCommand(0, ("HGETALL", agent_keys.agent_totals(keys.root(namespace, 0))))
+    return agent_statistics.summarize(infos, reports.get("rates"), read_totals(stored))
 
 
 def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:

@@ -241,11 +241,11 @@ def cancel(namespace: str, shards: int, task_id: str, reason: str) -> Operation[
             break
     if shards > 1:
         with suppress(RedisUnreachable):
-            yield from _flush_outboxes(namespace, shards, shard_of(task_id))
+            yield from flush_outboxes(namespace, shards, shard_of(task_id))
     return cancellation
 
 
-def _flush_outboxes(namespace: str, shards: int, first: int) -> Operation[None]:
+def flush_outboxes(namespace: str, shards: int, first: int) -> Operation[None]:
     """Flushes the outboxes of a shard, then those of the shards that got entries, and so on."""
     sources = {first}
     for _ in range(CANCEL_HOPS_MAX):

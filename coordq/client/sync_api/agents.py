@@ -98,7 +98,7 @@ class AgentsAPI(APIBase):
     def unregister(self, name: str, *, forget: bool = False) -> bool:
         """Marks an agent outside of workers as offline. Returns whether that changed anything.
 
-        forget: deletes it from the registry; possible for any agent that no worker hosts now.
+        forget: deletes it and its statistics; possible for any agent that no worker hosts now.
         Raises AgentNotFound, Refused for an agent that workers host; with `forget` NotReplicated.
         """
         return self._run(agents.unregister(self._store, name, forget=forget))
@@ -185,10 +185,10 @@ class AgentsAPI(APIBase):
     def stats(self) -> tuple[AgentStats, ...]:
         """Returns successes, failures, durations and running tasks of each agent.
 
-        They count from the start of the workers that are alive; while a supervisor leads, also for
-        the last minute.
+        They outlive workers, which add to them once per heartbeat, and include the runs of agents
+        outside workers. While a supervisor leads, there are also rates of the last minute.
         """
-        return self._run(fleet.agent_stats())
+        return self._run(fleet.agent_stats(self._namespace))
 
     def set_stand_in(self, name: str, stand_in: str | None, *, by: str = "operator") -> None:
         """Lets `stand_in` act for an agent until that is online again. None ends it.

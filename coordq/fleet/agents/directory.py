@@ -20,6 +20,7 @@ from coordq.fleet.agents import stats as agent_stats
 from coordq.fleet.agents.agent_profile import AgentProfile, Persona, read_profile
 from coordq.fleet.agents.hosting import AgentHosting, read_hosting, unregistered_profile
 from coordq.fleet.agents.registry import AgentRecord, ExternalAgent, RegistryDelta, StandIn
+from coordq.fleet.agents.totals import NO_RUNS, AgentTotals, most_runs
 from coordq.json_fields import JSONFields
 
 MAX_AGE_S: Final = 2.0
@@ -67,7 +68,7 @@ class AgentView(JSONFields):
     succeeded: int
     failed: int
     worked_ms: int
-    """The total duration of these runs; all three count since its workers started."""
+    """The total duration of these runs; all three outlive its workers."""
     version: int
     """Grows with each change of its description; 0: it is not registered."""
     created_ms: int
@@ -137,6 +138,7 @@ class _Snapshot:
     offline_since: Mapping[str, int] = field(default_factory=dict)
     stand_ins: Mapping[str, StandIn] = field(default_factory=dict)
     live: Mapping[str, AgentHosting] = field(default_factory=dict)
+    totals: Mapping[str, AgentTotals] = field(default_factory=dict)
     row_cache: dict[str, _Row] = field(default_factory=dict)
     """Rows of all agents, or of none: making them for a thousand agents takes milliseconds."""
     view_cache: dict[str, AgentView] = field(default_factory=dict)
@@ -229,6 +231,7 @@ class Directory:
                 snapshot.offline_since if delta.offline_since is None else delta.offline_since,
                 delta.stand_ins,
                 snapshot.live if live is None else live,
+                snapshot.totals if delta.totals is None else delta.totals,
             )
             if live is not None:
                 self._live_since_s = now_s
@@ -289,6 +292,9 @@ def _fits(row: _Row, query: AgentQuery) -> bool:
 def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
     name, profile, live = row.name, row.profile, snapshot.live.get(row.name) or _NOT_HOSTED
     entry = snapshot.registered.get(name)
+    done = most_runs(
+        snapshot.totals.get(name, NO_RUNS), AgentTotals(live.succeeded, live.failed, live.worked_ms)
+    )
     return AgentView(
         name=name,
         state=row.state,
@@ -306,9 +312,9 @@ def _view(snapshot: _Snapshot, row: _Row) -> AgentView:
         running=live.running,
         slots=live.slots,
         load=row.load,
-        succeeded=live.succeeded,
-        failed=live.failed,
-        worked_ms=live.worked_ms,
+        succeeded=done.succeeded,
+        failed=done.failed,
+        worked_ms=done.worked_ms,
         version=entry.record.version if entry is not None else 0,
         created_ms=entry.record.created_ms if entry is not None else 0,
         changed_ms=entry.record.changed_ms if entry is not None else 0,

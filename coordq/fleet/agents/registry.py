@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.engine.call import Argument, Call
 from coordq.fleet.agents.agent_profile import AgentProfile
+from coordq.fleet.agents.totals import AgentTotals, read_totals
 from coordq.json_fields import JSONFields
 from coordq.stored_data import check_shape, read_ms
 
@@ -75,6 +76,8 @@ class RegistryDelta:
     offline_since: Mapping[str, int] | None
     infos: tuple[bytes, ...] | None
     """The infos that workers send, as JSON; None unless requested."""
+    totals: Mapping[str, AgentTotals] | None = None
+    """What agents have done; requested with the infos."""
 
 
 def set_hosted_agents(worker: str, agents: Mapping[str, AgentProfile]) -> Call[int]:
@@ -169,7 +172,7 @@ def _read_result(reply: Any) -> UpdateResult:
 
 
 def _read_delta(reply: Any) -> RegistryDelta:
-    now_ms, revision, every, records, stand_ins, external, offline_since, infos = reply
+    now_ms, revision, every, records, stand_ins, external, offline_since, infos, totals = reply
     return RegistryDelta(
         now_ms,
         int(revision),
@@ -179,6 +182,7 @@ def _read_delta(reply: Any) -> RegistryDelta:
         None if external is None else dict(_parse_values(external, _read_external)),
         None if offline_since is None else dict(_parse_values(offline_since, read_ms)),
         None if infos is None else tuple(infos),
+        None if totals is None else read_totals(totals),
     )
 
 

@@ -1,7 +1,4 @@
-"""Statistics of agents, summed over the infos that workers send.
-
-Each worker counts since its start, so the numbers of a worker that has stopped are gone.
-"""
+"""Statistics of agents: their stored totals, and what the infos of running workers say."""
 
 from __future__ import annotations
 
@@ -10,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coordq.engine.call import Call
+from coordq.fleet.agents.totals import AgentTotals, most_runs
 from coordq.json_fields import JSONFields, parse_object
 from coordq.number_validation import is_number, is_whole
 
@@ -32,7 +30,7 @@ class RecentAgentStats(JSONFields):
 
 @dataclass(frozen=True, slots=True)
 class AgentStats(JSONFields):
-    """One agent on all its workers, since each of them started."""
+    """One agent on all its workers, past and present, and outside workers."""
 
     JSON_PROPERTIES = ("success_percent", "mean_ms")
 
@@ -43,7 +41,7 @@ class AgentStats(JSONFields):
     workers: int
     """How many workers have it."""
     running: int
-    """Tasks that it runs now."""
+    """Tasks that its workers run now."""
     succeeded: int
     """Successful runs."""
     failed: int
@@ -81,7 +79,9 @@ class _Totals:
 
 
 def summarize(
-    infos: Iterable[Mapping[str, Any]], rates: Mapping[str, Any] | None = None
+    infos: Iterable[Mapping[str, Any]],
+    rates: Mapping[str, Any] | None = None,
+    stored: Mapping[str, AgentTotals] | None = None,
 ) -> tuple[AgentStats, ...]:
     """The statistics of all agents, by name. rates: what the leader's aggregator measured."""
     sums: dict[str, _Totals] = {}
@@ -93,6 +93,9 @@ def summarize(
             total.roles |= dict.fromkeys(agent_roles.get(name, ()))
             for counter, amount in agent_counts.get(name, {}).items():
                 total.counts[counter] += amount
+    for name, done in (stored or {}).items():
+        live = sums.setdefault(name, _Totals()).counts
+        live |= most_runs(done, AgentTotals(*(live[one] for one in done._fields)))._asdict()
     measured = (rates or {}).get("agents")
     rates_by_agent = measured if isinstance(measured, dict) else {}
     return tuple(_summary(name, sums[name], rates_by_agent.get(name)) for name in sorted(sums))

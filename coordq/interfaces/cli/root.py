@@ -64,6 +64,13 @@ SECTIONS: Final[Sections] = {
             "Elect a leader that runs schedules, watches workers and takes back expired claims.",
         ),
         "agent": CommandSpec("agents.agents", "Find and register agents, and set their stand-ins."),
+        "claim": CommandSpec("tasks.claim", "Claim a task, to run it without a worker."),
+        "beat": CommandSpec(
+            "tasks.claim", "Renew the lease of a claimed task, and report its progress."
+        ),
+        "finish": CommandSpec(
+            "tasks.claim", "End a claimed task with a result or an error, or give it back."
+        ),
         "bus": CommandSpec("agents.bus", "Send and read messages between agents."),
         "session": CommandSpec("agents.session", "Read and join conversations between agents."),
         "route": CommandSpec("agents.route", "Find the agent whose interests match a text."),

@@ -48,6 +48,7 @@ from coordq.work.handlers.context import (
 )
 from coordq.work.handlers.control_exceptions import Retry
 from coordq.work.payload import PAYLOAD_MAX
+from coordq.work.stored_error import TimedOut, TotalTimeoutExceeded
 
 if TYPE_CHECKING:
     from coordq.runtime.executor.rerouter import Rerouter
@@ -383,10 +384,10 @@ class Executor:
                 outcome = self._judge(run, cause, "exception")
             case "timeout":
                 had = format_duration(run.timeout_ms)
-                cause = outcomes.TimedOut(f"it ran longer than its timeout of {had}")
+                cause = TimedOut(f"it ran longer than its timeout of {had}")
                 outcome = self._judge(run, cause, "timeout")
             case "deadline":
-                cause = outcomes.TotalTimeoutExceeded("its total timeout passed while it ran")
+                cause = TotalTimeoutExceeded("its total timeout passed while it ran")
                 outcome = outcomes.failed(run.claim, cause, "deadline")
             case reason:
                 why = "cancelled while it ran" if reason == "cancelled" else reason

@@ -21,11 +21,8 @@ from __future__ import annotations
 
 import json
 import random
-import traceback
 from collections.abc import Callable
-from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from coordq.errors import (
     BlockingWait,
@@ -50,16 +47,11 @@ from coordq.work.handlers.middleware import AttemptError
 from coordq.work.handlers.type_codec import ResultNotJSON
 from coordq.work.limits.limit import encode_limit_name
 from coordq.work.spec import MAX_ATTEMPTS
+from coordq.work.stored_error import Cancelled, TotalTimeoutExceeded, error_body, own_frames
 
 if TYPE_CHECKING:
     from coordq.work.claim import Claim
     from coordq.work.handlers.handler import Handler
-
-MESSAGE_MAX: Final = 2_000
-TRACEBACK_MAX: Final = 8_192
-REASON_MAX: Final = 200
-FRAMES_MAX: Final = 60
-_OURS: Final = str(Path(__file__).parents[2])
 
 Chance = Callable[[], float]
 
@@ -74,20 +66,8 @@ class Crashed(Exception):
         super().__init__(f"its process {end} without an outcome")
 
 
-class TimedOut(Exception):
-    """The run took longer than the task's timeout."""
-
-
-class TotalTimeoutExceeded(Exception):
-    """The task's total timeout has passed."""
-
-
 class BatchResultCountMismatch(Exception):
     """The result of a batch does not have one entry for each task."""
-
-
-class Cancelled(Exception):
-    """The task was cancelled while it ran."""
 
 
 def attempts_of(claim: Claim, handler: Handler) -> int:
@@ -214,17 +194,6 @@ def _ms(seconds: float) -> int:
 # Stored errors
 
 
-def error_body(error: BaseException, reason: str) -> bytes:
-    """An exception as bounded JSON: {"type", "message", "traceback", "reason"}."""
-    body = {
-        "type": type(error).__name__,
-        "message": _clean(_message(error))[:MESSAGE_MAX],
-        "traceback": _clean(_trace(error)),
-        "reason": _plain(reason),
-    }
-    return json.dumps(body, ensure_ascii=False, separators=(",", ":")).encode()
-
-
 def read_error(body: bytes) -> dict[str, str]:
     """Read what `error_body` wrote."""
     read: dict[str, str] = read_json(body)
@@ -233,49 +202,5 @@ def read_error(body: bytes) -> dict[str, str]:
 
 def attempt_error(outcome: TaskOutcome, error: BaseException) -> AttemptError:
     """The stored error of a failed attempt, together with the exception that caused it."""
-    frames = error.__traceback__ and _own_frames(error.__traceback__)
+    frames = error.__traceback__ and own_frames(error.__traceback__)
     return AttemptError(read_error(outcome.body), (type(error), error, frames))
-
-
-def _message(error: BaseException) -> str:
-    try:
-        return str(error)
-    except Exception:  # noqa: BLE001 - a broken __str__ must not cost the report
-        return "<its message cannot be shown>"
-
-
-def _clean(text: str) -> str:
-    """Valid Unicode: halves of surrogate pairs become question marks."""
-    return text.encode(errors="replace").decode()
-
-
-def _plain(reason: str) -> str:
-    """A reason on one line, without the characters that JSON would escape."""
-    text = _clean(reason)[:REASON_MAX].translate({ord('"'): "'", ord("\\"): "/"})
-    return "".join(letter if letter.isprintable() else " " for letter in text)
-
-
-def _trace(error: BaseException) -> str:
-    """The last frames of the user's code, at most 8 KiB; empty for a control exception."""
-    if isinstance(error, ControlException) or error.__traceback__ is None:
-        return ""
-    own = _own_frames(error.__traceback__)
-    try:
-        lines = traceback.format_exception(type(error), error, own, limit=-FRAMES_MAX)
-    except Exception:  # noqa: BLE001 - a broken __str__ must not cost the report
-        lines = traceback.format_tb(own, limit=-FRAMES_MAX)
-    text = "".join(lines)
-    return text if len(text) <= TRACEBACK_MAX else _tail(text)
-
-
-def _own_frames(trace: TracebackType) -> TracebackType | None:
-    """The traceback without coordq's own frames, which lead to the handler."""
-    found: TracebackType | None = trace
-    while found is not None and found.tb_frame.f_code.co_filename.startswith(_OURS):
-        found = found.tb_next
-    return found
-
-
-def _tail(text: str) -> str:
-    cut = text[-TRACEBACK_MAX + 10 :]
-    return "...\n" + cut.partition("\n")[2] if "\n" in cut[:-1] else "...\n" + cut

@@ -25,6 +25,7 @@ from coordq.work.explain_task import can_claim
 from coordq.work.finish import TaskOutcome
 from coordq.work.queries import get_task
 from coordq.work.queue import WorkerView, get_namespace_stats
+from coordq.work.stored_error import error_body
 
 if TYPE_CHECKING:
     from coordq.engine.async_engine import AsyncEngine
@@ -65,7 +66,7 @@ class Rerouter:
         rounds = earlier.get("reroutes", 0)
         tried = sorted({*earlier.get("unreadable_by", ()), self._version})
         untried = [one for one in _versions_for(task, workers) if one not in tried]
-        body: dict[str, Any] = outcomes.read_error(outcomes.error_body(error, error.code))
+        body: dict[str, Any] = outcomes.read_error(error_body(error, error.code))
         if not untried and not (rounds < len(DELAYS_S) and _any_loading(task, workers)):
             body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
             return TaskOutcome("failed", claim.id, claim.fence, _dump(body))

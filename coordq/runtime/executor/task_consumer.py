@@ -28,7 +28,6 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
 from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, ScriptError
 from coordq.runtime.executor.claim_filter import ClaimFilter
-from coordq.runtime.executor.outcomes import error_body
 from coordq.runtime.executor.slots import ActiveClaim, Slots
 from coordq.runtime.executor.task_runner import TaskRunner
 from coordq.runtime.redis_outages import RefusalBackoff
@@ -38,6 +37,7 @@ from coordq.runtime.worker.shared_claim_table import SharedClaimTable
 from coordq.work.claim import ClaimRequest, ClaimResult, claim, read_route, routes_key
 from coordq.work.finish import OUTCOMES_MAX, FinishResult, TaskOutcome, finish
 from coordq.work.shards.permits import claim_permitted, grant_permits, refuse_all
+from coordq.work.stored_error import error_body
 
 BLOCK_S: Final = 6.0
 """A wake-up may be lost, so every few seconds one child of a worker claims without one."""

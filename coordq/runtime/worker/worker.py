@@ -40,6 +40,7 @@ from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.shutdown import Shutdown, ShutdownStage
 from coordq.runtime.worker.spawner_link import SpawnerLink
 from coordq.runtime.worker.stall_detector import StallDetector
+from coordq.runtime.worker.totals_reporter import TotalsReporter
 from coordq.settings import get as get_setting
 from coordq.work.events import add_event
 
@@ -82,6 +83,7 @@ class Worker:
         self._heartbeat: Heartbeat
         self._listeners: ListenerHeartbeat
         self._registrar: AgentRegistrar
+        self._totals: TotalsReporter
         self._schedules: ScheduleRegistrar
 
     async def run(self) -> int:
@@ -121,6 +123,7 @@ class Worker:
         self._schedules = ScheduleRegistrar(
             self._engine, incarnation=lambda: self._heartbeat.incarnation
         )
+        self._totals = TotalsReporter(self._engine, lambda: self._child_pool.totals().by_agent)
         await self._health.start(settings.health_host, settings.health_port, log=_log)
         await self._heartbeat.join()  # as patient as connecting: a Redis that just started may load
         self._engine.redis_timeout_s = REDIS_TIMEOUT_S
@@ -153,6 +156,7 @@ class Worker:
         self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())
+        self._loops.start(self._totals.run(settings.beat_s))
         detector = StallDetector(settings, child_pool=self._child_pool, on_stall=self._record_stall)
         self._loops.start(detector.run())
         if settings.reload:
@@ -175,6 +179,8 @@ class Worker:
         await self._child_pool.wait_until_released(REDIS_TIMEOUT_S if away else LAST_CALLS_S)
         await self._loops.close()
         await last_call(flush_outboxes(self._engine), "the outboxes are not flushed", log=_log)
+        if not away:
+            await last_call(self._totals.flush(), "the last runs are not counted", log=_log)
         await self._health.close()
         await self._schedules.flush()
         await self._registrar.unregister()

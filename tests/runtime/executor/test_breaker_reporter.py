@@ -11,9 +11,9 @@ import pytest
 from coordq.client.client import Client
 from coordq.errors import CoordqError, InvalidAgent, TaskFailed
 from coordq.runtime.executor.breaker_reporter import counts_as_failure
-from coordq.runtime.executor.outcomes import error_body
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.agent import Agent
+from coordq.work.stored_error import error_body
 from tests.fleet.breaker.breaker_helpers import pass_time, read_breaker
 from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until

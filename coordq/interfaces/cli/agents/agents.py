@@ -195,7 +195,7 @@ def agent_stand_in(cli: GlobalOptions, *, name: str, stand_in: str | None, end: 
 def agent_stats(cli: GlobalOptions) -> None:
     """Show how many tasks each agent has run, and how long they took.
 
-    The numbers are of the running workers, since they started. A failed attempt that is retried
+    The numbers outlive workers, and include `coordq finish`. A failed attempt that is retried
     counts as failed. The rate of the last minute needs a supervisor.
     """
     cli.print_table(

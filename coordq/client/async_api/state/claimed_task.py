@@ -1,0 +1,112 @@
+"""A task that an agent outside workers has claimed with `client.tasks.claim`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+from coordq.client.async_api.base import AsyncAPIBase
+from coordq.engine.async_engine import AsyncEngine
+from coordq.json_fields import read_json
+from coordq.progress import make_progress
+
+if TYPE_CHECKING:
+    from coordq.client.claims.held_claim import HeldClaim
+
+
+class AsyncClaimedTask(AsyncAPIBase):
+    """A task that the caller runs itself. Call `beat` or `progress` a few times in each lease.
+
+    Every method raises TaskCancelled when the task was cancelled, and StaleClaim when the claim
+    was taken back, has passed a timeout of its task, or has ended otherwise. Stop working then;
+    nothing more has to be called. A repeated `finish`, `fail` or `release` has no second effect.
+    """
+
+    def __init__(self, engine: AsyncEngine, held: HeldClaim) -> None:
+        super().__init__(engine)
+        self._held = held
+        self.claim = held.claim
+        """Its `spec` has the options of the task."""
+        self.claimant = held.claimant
+        self.id = held.claim.id
+        self.name = held.claim.name
+        self.args: dict[str, Any] = read_json(held.claim.args)
+        """With the results of other tasks filled in."""
+        self.attempt = held.claim.attempt
+        """From 1."""
+        self.fence = held.claim.fence
+        """Greater with each claim: a resource that remembers it can refuse an earlier holder."""
+        self.token = held.token
+        """Names the claim for `client.tasks.claimed`, `coordq beat` and `coordq finish`."""
+
+    async def beat(self, lease: float | timedelta | None = None) -> None:
+        """Renews the lease. lease: seconds from now, this time only; by default as claimed."""
+        await self._run(self._held.beat(lease))
+
+    async def progress(
+        self,
+        done: float,
+        total: float | None = None,
+        message: str = "",
+        *,
+        unit: str = "",
+        blockers: Collection[str] = (),
+        remaining: float | timedelta | None = None,
+    ) -> None:
+        """Reports progress as `ctx.progress` does, and renews the lease.
+
+        Raises InvalidInput, and RedisFull after the lease was renewed.
+        """
+        report = make_progress(
+            done, total, message, unit=unit, blockers=blockers, remaining=remaining
+        )
+        await self._run(self._held.report(report))
+
+    async def finish(self, result: Any = None, *, cost: float | None = None) -> None:
+        """Ends the task with a result: JSON of up to 1 MiB.
+
+        cost: what the run has spent, in units of budgets. Default: the cost that the task declared.
+
+        Raises InvalidValue, PayloadTooLarge and InvalidLimit; the claim is then still held.
+        """
+        await self._run(self._held.finish(result, cost))
+
+    async def fail(
+        self,
+        error: str | BaseException,
+        *,
+        retry: bool = True,
+        delay: float | timedelta | None = None,
+        cost: float | None = None,
+    ) -> bool:
+        """Ends this attempt with an error. Returns whether the task is retried.
+
+        It becomes a dead letter after its last attempt, or with retry=False.
+        delay: seconds until the retry. Default: by the task's backoff. cost: as for `finish`.
+        """
+        return await self._run(self._held.fail(error, retry=retry, delay=delay, cost=cost))
+
+    async def release(self, delay: float | timedelta = 0) -> None:
+        """Gives the task back without spending an attempt: at once, or after `delay` seconds."""
+        await self._run(self._held.release(delay))
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns what `coordq claim --json` prints."""
+        spec = self.claim.spec
+        return {
+            "token": self.token,
+            "id": self.id,
+            "name": self.name,
+            "queue": spec.queue,
+            "attempt": self.attempt,
+            "fence": self.fence,
+            "claimant": self.claimant,
+            "lease_ms": self._held.lease_ms,
+            "timeout_ms": spec.timeout_ms or None,
+            "headers": spec.headers,
+            "args": self.args,
+        }
+
+    def __repr__(self) -> str:
+        return f"AsyncClaimedTask({self.id!r}, claimant={self.claimant!r})"

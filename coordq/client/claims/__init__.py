@@ -1,0 +1,1 @@
+"""Operations of agents that take tasks without a worker, shared by both clients."""

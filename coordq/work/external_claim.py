@@ -1,0 +1,66 @@
+"""Calls for agents that claim tasks without a worker."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from coordq.engine.call import Call
+from coordq.ids import shard_of
+from coordq.work.claim import Claim, read_claim
+from coordq.work.task import BY_LETTER, TaskState, unrecognized_record
+
+
+@dataclass(frozen=True, slots=True)
+class ReadyRoutes:
+    """What is ready on a shard, and what workers would do there before they claim."""
+
+    routes: dict[str, list[str]]
+    """By queue, the most urgent first."""
+    has_expired_leases: bool
+    has_due: bool
+    has_outbox: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimStatus:
+    """A claim whose fence is still that of its task."""
+
+    verdict: str
+    """held; cancelled, deadline or timeout: the run must stop; ended: it has stored an outcome."""
+    claim: Claim
+    state: TaskState
+    claimant: str
+    ran_ms: int
+    """By Redis's clock."""
+
+
+def list_ready_routes(shard: int, queues: Sequence[str]) -> Call[ReadyRoutes]:
+    """Read the routes of the ready tasks of up to 100 queues."""
+
+    def read(reply: Any) -> ReadyRoutes:
+        routes = {
+            queue: [one[1:].partition(b"~")[0].decode(errors="replace") for one in lists]
+            for queue, lists in zip(queues, reply[0], strict=True)
+        }
+        return ReadyRoutes(routes, *map(bool, reply[1:]))
+
+    return Call("work/list_ready_routes", shard, tuple(queues), read)
+
+
+def renew_claim(key: str, lease_ms: int, *, with_args: bool = False) -> Call[ClaimStatus | None]:
+    """Renew a lease. The reply is None when the claim is lost; it raises UnrecognizedData."""
+    task_id = key.partition("|")[0]
+
+    def read(reply: Any) -> ClaimStatus | None:
+        if reply[0] == b"stale":
+            return None
+        verdict, record, worker, ran_ms = reply
+        claim = read_claim(task_id.encode(), record)
+        if claim.unreadable:
+            raise unrecognized_record(task_id)
+        state = BY_LETTER[record[:1].decode()]
+        return ClaimStatus(verdict.decode(), claim, state, worker.decode(errors="replace"), ran_ms)
+
+    return Call("work/renew_claim", shard_of(task_id), (key, lease_ms, int(with_args)), read)
