@@ -86,6 +86,14 @@ with coordq.connect() as client:
     subprocess.run(["coordq", "worker", "coordq.workers.http", "--burst"], check=True)
     assert handle.result(timeout=60)["status"] == 200
 """,
+    "postgres": """
+import coordq.errors
+from coordq.engine.memory.postgres_store import PostgresStore
+try:
+    raise SystemExit(PostgresStore("postgres://127.0.0.1:1/memory", "default").identity())
+except coordq.errors.ColdStoreUnreachable as error:
+    assert "connection" in error.message
+""",
     "rq": """
 import coordq, redis, rq
 with coordq.connect("embedded://data"):

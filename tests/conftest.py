@@ -24,6 +24,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
+from benchmarks.state.postgres_server import MISSING, PostgresServer, find_postgres
 from coordq.engine.redis_binary import bundled_binary
 from tests.clusters import Cluster
 from tests.proxy import LossyProxy
@@ -180,3 +181,15 @@ def proxy(redis_server: Server) -> Iterator[LossyProxy]:
     """A proxy to the shared server: connect to `proxy.url`, then inject faults."""
     with LossyProxy(redis_server.port) as proxy:
         yield proxy
+
+
+@pytest.fixture(scope="session")
+def postgres() -> Iterator[PostgresServer]:
+    """A Postgres with pgvector. Without one the test is skipped, or fails with REQUIRE_POSTGRES."""
+    programs = find_postgres()
+    if programs is None:
+        if os.environ.get("REQUIRE_POSTGRES"):
+            pytest.fail(MISSING)
+        pytest.skip(MISSING)
+    with PostgresServer(programs) as server:
+        yield server

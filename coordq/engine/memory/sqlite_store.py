@@ -12,11 +12,13 @@ import os
 import secrets
 import sqlite3
 import threading
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from coordq import clock
 from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, unpack_vector
 from coordq.engine.memory.terms import indexed_terms, query_terms
 from coordq.engine.memory.vector_cache import BLOCK, VectorCache
@@ -229,12 +231,26 @@ def _connect(path: str) -> sqlite3.Connection:
         db.execute("PRAGMA synchronous = FULL")  # Redis deletes its copy after the commit
         db.execute("PRAGMA cache_size = -32000")  # KiB
         if not db.execute("PRAGMA user_version").fetchone()[0]:
-            db.execute("PRAGMA journal_mode = WAL")  # a frozen writer stops no reader
+            _use_write_ahead_log(db)
             db.executescript(_SCHEMA.format(identity=secrets.token_hex(8)))
     except BaseException:
         db.close()
         raise
     return db
+
+
+def _use_write_ahead_log(db: sqlite3.Connection) -> None:
+    """So a frozen writer stops no reader. For this change SQLite does not wait for locks itself."""
+    deadline = clock.monotonic() + BUSY_TIMEOUT_S
+    while True:
+        try:
+            db.execute("PRAGMA journal_mode = WAL")
+        except sqlite3.OperationalError as error:
+            if error.sqlite_errorcode != sqlite3.SQLITE_BUSY or clock.monotonic() > deadline:
+                raise
+            time.sleep(0.01)
+        else:
+            return
 
 
 def _put(db: sqlite3.Connection, row: MemoryRow) -> None:
