@@ -157,6 +157,10 @@ class UnsatisfiableRequirements(InvalidInput):
     """No strategy meets all requirements. Relax one. Facts: possible, what can be had."""
 
 
+class InvalidPlanEdit(InvalidInput):
+    """An edit of a plan has an unknown field, or a value that the field cannot take."""
+
+
 class InvalidBreaker(InvalidInput):
     """A circuit breaker, retry budget or bulkhead is misconfigured. Facts: field to correct."""
 
@@ -213,6 +217,10 @@ class TopologyNotFound(NotFound):
 
 class BreakerNotFound(NotFound):
     """No circuit breaker has this subject: it has no calls and no settings yet."""
+
+
+class ItemNotFound(NotFound):
+    """The plan has no item with this id."""
 
 
 class GroupNotFound(NotFound):

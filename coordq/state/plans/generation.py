@@ -1,0 +1,166 @@
+"""A plan between two trims: a snapshot, and the edits that were made on it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from hashlib import blake2b
+from typing import Final
+
+from coordq.causal_clock import CausalRelation
+from coordq.state.plans.edits import PlanEdit, read_edit
+from coordq.state.plans.item_state import AppliedWrite, ItemState
+from coordq.state.plans.loro_document import Clock, LoroDocument, Position
+from coordq.state.plans.records import PlanConflict
+from coordq.state.plans.snapshot import PlanSnapshot
+from coordq.stored_data import log_unreadable
+
+WRITERS_KEPT: Final = 4096
+"""A snapshot knows the last edit of so many writers, the latest ones."""
+_CHECKSUM_BYTES: Final = 6
+
+
+class PlanGeneration:
+    """The values of a plan, which are the same for all that have the same edits."""
+
+    def __init__(self, base: PlanSnapshot, peer: int) -> None:
+        self.base = base
+        self.document = LoroDocument(peer, base.texts)
+        self.writers = dict(base.writers)
+        self.readers = set(base.readers)
+        self.log: list[AppliedWrite] = []
+        """The writes since the snapshot, in the order of their arrival."""
+        self.positions: dict[str, Position] = {}
+        self.next_counter = 0
+        self._items: dict[str, ItemState] = {}
+        self._base_hashes: dict[str, int] = {}
+        """For each item that has changed, its hash in the snapshot."""
+        self._created: dict[str, Position] = {}
+
+    def item(self, name: str) -> ItemState:
+        """The state of an item or a shared value; an empty one if there is none."""
+        if name not in self._items and name in self.base.lines:
+            try:
+                self._items[name] = ItemState.read(name, self.base.lines[name])
+            except (ValueError, TypeError, ArithmeticError) as error:
+                log_unreadable("plan item", name, error)
+                self._items[name] = ItemState(name)
+        return self._items.get(name) or ItemState(name)
+
+    def _item_to_change(self, name: str) -> ItemState:
+        if name not in self._base_hashes:
+            self._base_hashes[name] = self._items.setdefault(name, self.item(name)).content_hash()
+        return self._items[name]
+
+    def names(self) -> list[str]:
+        """The items and the shared values, in the order of their creation."""
+        names = [*self.base.lines, *sorted(self._created, key=self._created.__getitem__)]
+        return [name for name in names if name not in self._items or self._items[name].exists]
+
+    def has_edit(self, edit: str) -> bool:
+        """Whether the edit with this id is known to have arrived."""
+        writer, _, number = edit.partition("#")
+        return writer in self.writers and int(number) <= self.writers[writer][0]
+
+    def digest(self) -> int:
+        """The sum of the hashes of all items, so that only changed ones are hashed again."""
+        changed = (self._items[one].content_hash() - old for one, old in self._base_hashes.items())
+        return (self.base.digest + sum(changed)) % (1 << 128)
+
+    def commit(self, edit: PlanEdit, text: str) -> None:
+        """Makes a valid edit of this replica. text: its JSON."""
+        for write in edit.writes:
+            if write.action == "splice":
+                merged = self.document.splice(write.item, write.value)
+                self._item_to_change(write.item).set_text(merged)
+        position = self.document.commit(text, self.next_counter)
+        self.next_counter = position.counter + 1
+        self._apply(position, edit)
+
+    def delta(self, since: Clock, until: Clock | None = None) -> bytes:
+        """The edits between two clocks, with a checksum that only fits this snapshot."""
+        body = self.document.export(since, self.document.clock() if until is None else until)
+        return self.checksum(body) + body
+
+    def checksum(self, body: bytes) -> bytes:
+        """The first bytes of a delta. They reveal damage; they do not prove who wrote it."""
+        return blake2b(body, digest_size=_CHECKSUM_BYTES, key=self.base.id).digest()
+
+    def merge(self, deltas: Iterable[bytes]) -> int:
+        """Applies deltas, and returns how many deltas and edits in them were refused."""
+        parts = [(delta[:_CHECKSUM_BYTES], delta[_CHECKSUM_BYTES:]) for delta in deltas]
+        intact = [body for checksum, body in parts if checksum == self.checksum(body)]
+        batches, refused = self.document.merge(intact)
+        for edits, texts in batches:
+            for name, text in texts.items():
+                self._item_to_change(name).set_text(text)
+            for position, text in edits:
+                try:
+                    edit = read_edit(text)
+                except (ValueError, TypeError):
+                    refused += 1
+                else:
+                    self._apply(position, edit)
+        return refused + len(parts) - len(intact)
+
+    def _apply(self, position: Position, edit: PlanEdit) -> None:
+        edit_id = edit.id
+        self.positions[edit_id] = position
+        latest = edit.number, self.base.generation
+        self.writers[edit.writer] = max(latest, self.writers.get(edit.writer, latest))
+        for write in edit.writes:
+            applied = AppliedWrite(position, write, edit_id, edit.by, edit.at_ms)
+            self._item_to_change(write.item).apply(applied)
+            self.log.append(applied)
+            if write.item not in self.base.lines:
+                self._created[write.item] = min(position, self._created.get(write.item, position))
+            if write.field.startswith("reads."):
+                self.readers.add(write.item)
+
+    def compare(self, one: str, other: str) -> CausalRelation:
+        """What one edit is to another, by their ids."""
+        (writer, number), (other_writer, other_number) = one.split("#"), other.split("#")
+        first, second = self.positions.get(one), self.positions.get(other)
+        if one == other:
+            return CausalRelation.SAME
+        if writer == other_writer:
+            before = int(number) < int(other_number)
+        elif first and second:
+            earlier, later = sorted((first, second))
+            if self.document.clock(later).get(earlier.peer, 0) <= earlier.counter:
+                return CausalRelation.CONCURRENT
+            before = first < second
+        elif (first or second) and self.has_edit(one) and self.has_edit(other):
+            before = first is None
+        else:
+            return CausalRelation.UNKNOWN
+        return CausalRelation.BEFORE if before else CausalRelation.AFTER
+
+    def clock_at(self, at_ms: int) -> Clock:
+        """The clock of the edits up to a time, and of all that their writers had seen."""
+        last = {one.position.peer: one.position for one in self.log if one.at_ms <= at_ms}
+        clock: Clock = {}
+        for position in last.values():
+            for peer, end in self.document.clock(position).items():
+                clock[peer] = max(end, clock.get(peer, 0))
+        return clock
+
+    def snapshot(self, conflicts: list[PlanConflict], now_ms: int) -> PlanSnapshot:
+        """The start of the next generation, without removed items and most of the history."""
+        lines = {}
+        for name in self.names():
+            if name not in self._base_hashes:
+                lines[name] = self.base.lines[name]
+            elif self._items[name].content_hash():
+                lines[name] = self._items[name].line()
+        writers = sorted(self.writers.items(), key=lambda one: (-one[1][1], one[0]))
+        return PlanSnapshot(
+            generation=self.base.generation + 1,
+            at_ms=min(now_ms, max([self.base.at_ms, *(one.at_ms for one in self.log)])),
+            digest=self.digest(),
+            writers=dict(writers[:WRITERS_KEPT]),
+            forgotten=max([self.base.forgotten, *(at for _, (_, at) in writers[WRITERS_KEPT:])]),
+            readers=sorted(self.readers & lines.keys()),
+            conflicts=conflicts,
+            lines=lines,
+            texts=self.document.export_texts(lines),
+        )

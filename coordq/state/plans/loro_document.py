@@ -1,0 +1,214 @@
+"""The only file that imports loro: a log of edits in causal order, and texts that merge.
+
+loro raises bare `BaseException`, also for a panic, and after a panic the document cannot be used.
+So errors become UnrecognizedData here, and a document that a delta has broken is built again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+
+from coordq.errors import InvalidSetting, UnrecognizedData
+
+WAITING_MAX: Final = 10_000
+"""Batches of deltas that may wait for a predecessor."""
+_HEADER: Final = b"loro" + bytes(12)
+"""Every export starts with it, so it does not travel."""
+_UPDATES_MODE: Final = b"\x00\x04"
+_LOG: Final = "e"
+_LOG_ID: Final = "cid:root-e:Map"
+_TEXT_ID: Final = "cid:root-t:"
+
+Clock = dict[int, int]
+"""A vector clock: how many operations of each peer are included."""
+
+
+class Position(NamedTuple):
+    """The place of an edit. Positions sort alike everywhere, causes before their effects."""
+
+    lamport: int
+    peer: int
+    counter: int
+
+
+class Imported(NamedTuple):
+    """What deltas have added: edits in causal order, and each changed text by item."""
+
+    edits: list[tuple[Position, Any]]
+    texts: dict[str, str]
+
+
+def _import_loro() -> Any:
+    try:
+        import loro
+    except ImportError as error:
+        raise InvalidSetting("Plans need the package loro: pip install 'coordq[plans]'.") from error
+    return loro
+
+
+@contextmanager
+def _converted_errors() -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:
+        from_loro = type(error) is BaseException or type(error).__name__ == "PanicException"
+        if not from_loro and not isinstance(error, Exception):
+            raise
+        raise UnrecognizedData(f"The data of a plan is damaged: {str(error)[:200]!r}.") from None
+
+
+class LoroDocument:
+    """A loro document that starts from the result of `export_texts`. It is not thread-safe.
+
+    peer: above 0, and used by no other document. Every method may raise UnrecognizedData.
+    """
+
+    def __init__(self, peer: int, texts: bytes = b"") -> None:
+        self._loro = _import_loro()
+        self.peer = peer
+        self._texts = texts
+        self._applied: list[bytes] = []
+        self._waiting: dict[tuple[bytes, ...], Clock] = {}
+        self._rebuild()
+        self._start = self.clock()
+
+    @_converted_errors()
+    def _rebuild(self) -> None:
+        self._doc = self._loro.LoroDoc()
+        if self._texts:
+            self._doc.import_(self._texts)
+        if self._applied:
+            self._doc.import_batch(self._applied)
+        self._doc.peer_id = self.peer
+
+    @property
+    def waiting(self) -> bool:
+        """Whether a delta waits for a predecessor."""
+        return bool(self._waiting)
+
+    @_converted_errors()
+    def clock(self, position: Position | None = None) -> Clock:
+        """The vector clock of an edit, or of the whole document."""
+        if position is None:
+            vector = self._doc.oplog_vv
+        else:
+            last = self._loro.ID(position.peer, position.counter)
+            vector = self._doc.frontiers_to_vv(self._loro.Frontiers.from_id(last))
+        return {peer: end for peer, (_, end) in vector.to_spans().inner().items()}
+
+    @_converted_errors()
+    def splice(self, item: str, splices: Iterable[Sequence[Any]]) -> str:
+        """Edits the text of an item as part of the next commit, and returns the new text."""
+        text = self._doc.get_text(f"t:{item}")
+        for start, deleted, inserted in splices:
+            text.splice(text.len_unicode if start is None else start, deleted, inserted)
+        return str(text.to_string())
+
+    @_converted_errors()
+    def commit(self, edit: str, start: int) -> Position:
+        """Appends an edit to the log. start: the first counter after this peer's last edit."""
+        self._doc.get_map(_LOG).insert(_LOG, edit)
+        self._doc.commit()
+        counter = self._doc.oplog_vv.get_last(self.peer)
+        change = self._doc.get_change(self._loro.ID(self.peer, counter))
+        self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: counter + 1}))
+        return Position(change.lamport + counter - change.id.counter, self.peer, counter)
+
+    @_converted_errors()
+    def export(self, since: Clock, until: Clock) -> bytes:
+        """A delta with the operations that `until` includes and `since` does not."""
+        spans = [
+            self._loro.IdSpan(peer, self._loro.CounterSpan(start, end))
+            for peer, end in until.items()
+            if (start := since.get(peer, self._start.get(peer, 0))) < end
+        ]
+        return bytes(self._doc.export(self._loro.ExportMode.UpdatesInRange(spans))[len(_HEADER) :])
+
+    @_converted_errors()
+    def export_texts(self, items: Mapping[str, Any]) -> bytes:
+        """A new document with the texts of these items, without their history."""
+        fresh = self._loro.LoroDoc()
+        fresh.peer_id = 0
+        for name, text in sorted(self._doc.get_deep_value().items()):
+            if text and isinstance(text, str) and name.startswith("t:") and name[2:] in items:
+                fresh.get_text(name).insert(0, text)
+        fresh.commit()
+        return bytes(fresh.export(self._loro.ExportMode.Snapshot())) if fresh.len_ops else b""
+
+    def merge(self, deltas: Sequence[bytes]) -> tuple[list[Imported], int]:
+        """Imports deltas. Returns what they have added, and how many of them were refused."""
+        blobs = tuple(_HEADER + delta for delta in deltas if delta[4:6] == _UPDATES_MODE)
+        refused = len(deltas) - len(blobs)
+        try:
+            return [self._import(blobs)] if blobs else [], refused
+        except UnrecognizedData:
+            suspects = [*blobs, *(blob for batch in self._waiting for blob in batch)]
+        self._waiting.clear()
+        self._rebuild()
+        imported: list[Imported] = []
+        # Only complete deltas go in, so that a bad one that waits cannot fail its predecessor.
+        while ready := [blob for blob in suspects if self._is_ready(blob)] or suspects:
+            taken = set(ready)
+            suspects = [blob for blob in suspects if blob not in taken]
+            for blob in ready:
+                try:
+                    imported.append(self._import((blob,)))
+                except UnrecognizedData:
+                    refused += 1
+                    self._rebuild()
+                    suspects += [blob for batch in self._waiting for blob in batch]
+                    self._waiting.clear()
+        return imported, refused
+
+    def _is_ready(self, blob: bytes) -> bool:
+        try:
+            with _converted_errors():
+                meta = self._loro.LoroDoc.decode_import_blob_meta(blob, check_checksum=True)
+                return self._doc.frontiers_to_vv(meta.start_frontiers) is not None
+        except UnrecognizedData:
+            return True
+
+    @_converted_errors()
+    def _import(self, blobs: tuple[bytes, ...]) -> Imported:
+        before = self._doc.oplog_vv
+        pending = self._doc.import_batch(list(blobs)).pending
+        after = self._doc.oplog_vv
+        if after.get_last(self.peer) != before.get_last(self.peer):
+            raise ValueError("a delta claims to come from this replica")
+        log = json.loads(self._doc.export_json_updates(before, after))
+        imported = self._read(log)
+        if pending is not None and len(self._waiting) < WAITING_MAX:
+            self._waiting[blobs] = {peer: end for peer, (_, end) in pending.inner().items()}
+        if log["changes"]:
+            self._applied.append(self._doc.export(self._loro.ExportMode.Updates(before)))
+        if self._waiting:
+            clock = self.clock()
+            self._waiting = {
+                batch: ends for batch, ends in self._waiting.items() if not includes(clock, ends)
+            }
+        return imported
+
+    def _read(self, log: dict[str, Any]) -> Imported:
+        edits, items = [], set()
+        for change in log["changes"]:
+            first, index = change["id"].split("@")
+            peer, offset = int(log["peers"][int(index)]), change["lamport"] - int(first)
+            for operation in change["ops"]:
+                container, counter = operation["container"], operation["counter"]
+                if container == _LOG_ID:
+                    position = Position(offset + counter, peer, counter)
+                    edits.append((position, operation["content"]["value"]))
+                elif container.startswith(_TEXT_ID) and container.endswith(":Text"):
+                    items.add(container.removeprefix(_TEXT_ID).removesuffix(":Text"))
+                else:
+                    raise ValueError("a delta changes something that is no part of a plan")
+        texts = {item: self._doc.get_text(f"t:{item}").to_string() for item in items}
+        return Imported(sorted(edits), texts)
+
+
+def includes(clock: Clock, other: Clock) -> bool:
+    """Whether `clock` includes everything that `other` does."""
+    return all(clock.get(peer, 0) >= end for peer, end in other.items())

@@ -1,0 +1,155 @@
+"""The reads and edits of a plan. All of them are local, and none waits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any
+
+from coordq.causal_clock import CausalRelation
+from coordq.errors import InvalidInput, InvalidPlanEdit, InvalidTime
+from coordq.names import check_name
+from coordq.number_validation import is_whole
+from coordq.state.plans.edits import FieldWrite
+from coordq.state.plans.plan_item import PlanItem, item_writes
+from coordq.state.plans.records import PlanChange, PlanConflict
+from coordq.state.plans.shared_values import (
+    ReplicaProtocol,
+    SharedCounter,
+    SharedMap,
+    SharedRegister,
+    SharedSet,
+    item_not_found,
+)
+
+
+class PlanView:
+    """The items and shared values of a plan, as one replica knows them."""
+
+    def __init__(self, replica: ReplicaProtocol) -> None:
+        self._replica = replica
+
+    def add(self, item: str, /, **values: Any) -> PlanItem:
+        """Adds an item; `PlanItem.update` describes the values and their errors.
+
+        Two that add one id concurrently get one item, with the fields of both. Raises InvalidName,
+        or InvalidPlanEdit if the plan has the item already.
+        """
+        with self._replica.lock:
+            generation = self._replica.generation
+            state = generation.item(check_name("item", item))
+            if state.exists:
+                raise InvalidPlanEdit(
+                    f"The plan has an item {item!r} already. Use plan[{item!r}].update(...).",
+                    item=item,
+                )
+            writes = item_writes(generation, state, {"description": "", **values})
+            self._replica.edit([FieldWrite(item, "exists", "set", value=True), *writes])
+            return PlanItem(self._replica, item)
+
+    def remove(self, item: str) -> None:
+        """Removes an item; concurrent edits of it become conflicts. Raises ItemNotFound."""
+        with self._replica.lock:
+            self._replica.edit([FieldWrite(self[item].id, "exists", "unset")])
+
+    def get(self, item: str) -> PlanItem | None:
+        """The item with this id, or None."""
+        return PlanItem(self._replica, item) if item in self else None
+
+    def __getitem__(self, item: str) -> PlanItem:
+        if item not in self:
+            raise item_not_found(item)
+        return PlanItem(self._replica, item)
+
+    def __contains__(self, item: object) -> bool:
+        if not isinstance(item, str) or "/" in item:
+            return False
+        with self._replica.lock:
+            return self._replica.generation.item(item).exists
+
+    def ids(self) -> list[str]:
+        """The ids of all items in the order of their creation, the same on all replicas."""
+        with self._replica.lock:
+            return [name for name in self._replica.generation.names() if "/" not in name]
+
+    def items(self) -> list[PlanItem]:
+        """All items, in the order of `ids`."""
+        return [PlanItem(self._replica, item) for item in self.ids()]
+
+    def __iter__(self) -> Iterator[PlanItem]:
+        return iter(self.items())
+
+    def __len__(self) -> int:
+        return len(self.ids())
+
+    def to_dict(self) -> dict[str, dict[str, Any]]:
+        """All items at one moment, as JSON by id."""
+        with self._replica.lock:
+            return {item.id: item.to_dict() for item in self}
+
+    def history(self, item: str) -> list[PlanChange]:
+        """The changes of an item, or of a shared value such as `map/settings`, oldest first.
+
+        Of the time before the last trim, it has the latest 20 and the last write of each field.
+        Raises ItemNotFound.
+        """
+        with self._replica.lock:
+            if not isinstance(item, str) or not self._replica.generation.item(item).history:
+                raise item_not_found(item)
+            return [one.change() for one in self._replica.generation.item(item).history]
+
+    def at(self, time: int | datetime) -> PlanView:
+        """A read-only plan with the edits made up to a time, and all that their writers had seen.
+
+        time: milliseconds since 1970, or a datetime with a time zone. Raises InvalidTime, or
+        LogTrimmed for a time before the last trim.
+        """
+        if isinstance(time, datetime) and time.tzinfo is not None:
+            time = round(time.timestamp() * 1000)
+        if not is_whole(time, 0):
+            raise InvalidTime(
+                f"at({time!r:.60}): give whole milliseconds since 1970, or a datetime with a "
+                "time zone."
+            )
+        return PlanView(self._replica.at(time))
+
+    def conflicts(self) -> list[PlanConflict]:
+        """The lost writes, the reads that are stale now, and the items with similar titles."""
+        return self._replica.conflicts()
+
+    def digest(self) -> str:
+        """A hash of all values: the same on all replicas that have received all edits."""
+        return self._replica.digest()
+
+    def compare(self, one: PlanChange, other: PlanChange) -> CausalRelation:
+        """Whether `one` happened before `other`, after it, or concurrently, by vector clocks.
+
+        The answer is `unknown` for edits of two writers that are both older than the last trim. An
+        edit that was repeated after a trim counts as made then. Raises InvalidInput.
+        """
+        if not all(isinstance(change, PlanChange) for change in (one, other)):
+            raise InvalidInput("compare() takes two changes, as history() and watch() give them.")
+        if not one.edit or not other.edit:
+            return CausalRelation.UNKNOWN
+        with self._replica.lock:
+            return self._replica.generation.compare(one.edit, other.edit)
+
+    def register(self, name: str) -> SharedRegister:
+        """A single value beside the items. Raises InvalidName."""
+        return SharedRegister(self._replica, _shared("register", name), "fields.value")
+
+    def map(self, name: str) -> SharedMap:
+        """A map beside the items. Raises InvalidName."""
+        return SharedMap(self._replica, _shared("map", name))
+
+    def set(self, name: str) -> SharedSet:
+        """An add-wins set beside the items. Raises InvalidName."""
+        return SharedSet(self._replica, _shared("set", name))
+
+    def counter(self, name: str) -> SharedCounter:
+        """A counter beside the items. Raises InvalidName."""
+        return SharedCounter(self._replica, _shared("counter", name), "counters.value")
+
+
+def _shared(kind: str, name: str) -> str:
+    return f"{kind}/{check_name(kind, name)}"
