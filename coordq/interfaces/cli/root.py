@@ -96,6 +96,7 @@ SECTIONS: Final[Sections] = {
             "coordination.verdicts", "Show verdicts, records of judges, and evidence."
         ),
         "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
+        "memory": CommandSpec("state.memory", "Add, search and forget what agents remember."),
     },
     "Tools": {
         "init": CommandSpec("system.init_completion_version", "Create a project with workers."),
