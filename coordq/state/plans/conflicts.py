@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from coordq.state.plans.edits import hash_of, shortened, to_json
+from coordq.state.plans.edits import both_from_tasks, hash_of, shortened, to_json
 from coordq.state.plans.generation import PlanGeneration
 from coordq.state.plans.item_state import AppliedWrite
 from coordq.state.plans.loro_document import Clock
@@ -99,7 +99,8 @@ class LostWrites:
 
     def _note(self, lost: AppliedWrite, kept: AppliedWrite) -> None:
         same = lost.write == kept.write and to_json(lost.write) == to_json(kept.write)
-        if same and lost is not kept:
+        kept_by = lost.write.value["kept_by"] if lost is kept else kept.by
+        if (same and lost is not kept) or both_from_tasks(lost.by, kept_by):
             return
         key = _key(lost)
         if key not in self._pairs:

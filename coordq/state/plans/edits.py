@@ -38,6 +38,11 @@ def shortened(value: Any) -> Any:
     return value if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
 
 
+def both_from_tasks(one: str, other: str) -> bool:
+    """Whether two writers only copy the state of a task, so that a lost write loses nothing."""
+    return one.startswith("task:") and other.startswith("task:")
+
+
 class FieldWrite(NamedTuple):
     """What an edit does to one field; see `PlanChange`."""
 

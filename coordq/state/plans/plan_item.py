@@ -107,7 +107,7 @@ class PlanItem(StateHandle):
     @property
     def stale(self) -> bool:
         """Whether something in `reads` has another value now, or is stale itself."""
-        return bool(self.reads) and any(one.item == self.id for one in self._replica.stale_reads())
+        return bool(self.reads) and self._replica.is_stale(self.id)
 
     def update(self, **values: Any) -> None:
         """Changes attributes in one edit, which others see whole or not at all.
@@ -163,8 +163,9 @@ def item_writes(
 def _text_writes(state: ItemState, text: object) -> Iterator[FieldWrite]:
     if not isinstance(text, str):
         raise invalid(state.name, "description", text, "text")
-    if text != state.text:
-        yield FieldWrite(state.name, "description", "splice", splices(state.text, text))
+    if text != state.text or (text and not state.exists):
+        edits = splices(state.text, text) if state.exists else [[0, len(state.text), text]]
+        yield FieldWrite(state.name, "description", "splice", edits)
 
 
 def _value_writes(state: ItemState, field: str, value: object) -> Iterator[FieldWrite]:

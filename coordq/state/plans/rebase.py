@@ -52,7 +52,11 @@ def repeated(generation: PlanGeneration, own: OwnEdit) -> PlanEdit:
     for write, found in zip(own.edit.writes, own.found, strict=True):
         state = generation.item(write.item)
         unchanged = (state.exists or added) and precondition(state, write) == found
-        if write.action == "conflict" or state.has(write) or (unchanged and not uncertain):
+        if added and write.action == "splice" and (unchanged or write.value[0][2] == state.text):
+            # A new item's description replaces what a removed one had, which a trim may drop.
+            if write.value[0][2] != state.text:
+                writes.append(write._replace(value=[[0, len(state.text), write.value[0][2]]]))
+        elif write.action == "conflict" or state.has(write) or (unchanged and not uncertain):
             writes.append(write)
         elif not write.field.startswith("reads."):
             whole_item = write.removes_item or not state.exists

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from itertools import count
 from typing import Final, NamedTuple
@@ -94,6 +95,7 @@ class Replica:
         self._titles: SimilarTitles | None = None
         self._titles_checked = self._taken = 0
         self._stale: tuple[int, list[PlanConflict]] = -1, []
+        self._stale_items: set[str] = set()
 
     @property
     def plan(self) -> PlanView:
@@ -126,6 +128,19 @@ class Replica:
         """The vector clock: the number of the last edit of each writer."""
         with self.lock:
             return {writer: number for writer, (number, _) in self.generation.writers.items()}
+
+    @contextmanager
+    def acting_as(self, name: str) -> Iterator[None]:
+        """Makes this thread's edits appear under another name. It holds `lock`: do not wait in it.
+
+        Writes of two names that start with `task:` are never reported as a conflict.
+        """
+        with self.lock:
+            own, self.me = self.me, check_name("agent", name[:100])
+            try:
+                yield
+            finally:
+                self.me = own
 
     def edit(self, writes: Sequence[FieldWrite]) -> None:
         """Makes all writes as one edit, or none. Writes that change nothing are left out."""
@@ -306,7 +321,13 @@ class Replica:
         with self.lock:
             if self._stale[0] != len(self.generation.log):
                 self._stale = len(self.generation.log), stale_reads(self.generation)
+                self._stale_items = {conflict.item for conflict in self._stale[1]}
             return self._stale[1]
+
+    def is_stale(self, item: str) -> bool:
+        """Whether an item has a stale read."""
+        with self.lock:
+            return bool(self.stale_reads()) and item in self._stale_items
 
     def _hints(self) -> list[PlanConflict]:
         writes = (one.write for one in self.generation.log[self._titles_checked :])
