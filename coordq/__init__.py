@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from coordq.bus.session import SentTurn as SentTurn
     from coordq.bus.session_view import Turn as Turn
     from coordq.causal_clock import CausalContext as CausalContext
+    from coordq.causal_clock import CausalRelation as CausalRelation
     from coordq.client.async_api.coordination.consensus import (
         AsyncConsensusGroup as AsyncConsensusGroup,
     )
@@ -111,6 +112,7 @@ _MODULE_OF = {
     "Batch": "coordq.work.handlers.batch",
     "RouteCacheOptions": "coordq.fleet.semantic.cache",
     "CausalContext": "coordq.causal_clock",
+    "CausalRelation": "coordq.causal_clock",
     "Certificate": "coordq.consensus.byzantine.certificate",
     "ClaimedTask": "coordq.client.sync_api.state.claimed_task",
     "Client": "coordq.client.client",

@@ -7,12 +7,16 @@ publisher, and a consumer of only some channels can tell what concerns it. Two i
 clock is a dot and a context (dotted version vectors, Preguica et al. 2010), so a number that was
 never sent leaves no gap. And a clock leaves out what another message that it names has named
 already, because a consumer that waits for that one has waited for the rest.
+
+That is enough to deliver in order, but not to compare two messages without those between them. For
+this a clock also carries a `VectorClock`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import re
 from collections.abc import Mapping
@@ -22,18 +26,24 @@ from threading import Lock, RLock
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
+from coordq.clock import now_ms
 from coordq.errors import InvalidMessage, InvalidName
 
 ENTRIES_MAX: Final = 64
 """Predecessors that a clock names; the latest are kept."""
 BYTES_MAX: Final = 4096
-"""The size of a clock that is written."""
+"""The size of the predecessors in a clock that is written."""
+PUBLISHERS_MAX: Final = 128
+"""Entries of a vector clock; the latest are kept."""
+TIME_MAX: Final = 2**53
 READ_MAX: Final = 1024
 """Predecessors in a clock that is read."""
 NAME_MAX: Final = 40
 _NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_:-]{0,39}\Z")
 _AROUND: Final = 24
 """The most bytes of an entry besides its names: a number, quotes, colons, braces."""
+
+_log = logging.getLogger("coordq.causal")
 
 Stream = tuple[str, str]
 """A channel and a publisher."""
@@ -63,6 +73,40 @@ class MissingMessage(NamedTuple):
         return f"{self.publisher}#{self.number} in {self.channel}"
 
 
+class VectorClock(NamedTuple):
+    """The latest message of each publisher that is known to a message, itself included.
+
+    After Fidge (1988) and Mattern (1989). The counts are hybrid logical times (Kulkarni et al.
+    2014): above all that the publisher knows, and at least its wall clock in milliseconds. So the
+    smallest entries are the oldest, and dropping them costs only answers about old messages. A
+    wrong wall clock never makes an answer wrong.
+    """
+
+    times: Mapping[str, int]
+    dropped_up_to: int = 0
+    """The greatest time of an entry that was dropped; 0: none was."""
+
+    def merged(self, other: VectorClock) -> VectorClock:
+        """What both know, of the latest 128 publishers."""
+        times = dict(self.times)
+        for publisher, time in other.times.items():
+            if time > times.get(publisher, 0):
+                times[publisher] = time
+        dropped = max(self.dropped_up_to, other.dropped_up_to)
+        if len(times) > PUBLISHERS_MAX:
+            for publisher in sorted(times, key=times.__getitem__)[:-PUBLISHERS_MAX]:
+                dropped = max(dropped, times.pop(publisher))
+        return VectorClock(times, dropped)
+
+    def advanced(self, publisher: str) -> VectorClock:
+        """The clock of the publisher's next message."""
+        time = max(max(self.times.values(), default=0) + 1, now_ms())
+        return self.merged(VectorClock({publisher: time}))
+
+    def __str__(self) -> str:
+        return " ".join(f"{who}={time}" for who, time in sorted(self.times.items()))
+
+
 class CausalClock(NamedTuple):
     """The position of a message in the causal order: its number, and its predecessors."""
 
@@ -71,9 +115,25 @@ class CausalClock(NamedTuple):
     """Grows with each message of the publisher; some may be left out."""
     after: Mapping[Stream, int]
     """By channel and publisher: the latest message that its publisher had sent or read before."""
+    vector: VectorClock | None = None
+
+    def compare(self, other: CausalClock) -> CausalRelation:
+        """What the message of this clock is to that of the other one."""
+        if self.publisher == other.publisher:
+            if self.number == other.number:
+                return CausalRelation.SAME
+            return CausalRelation.BEFORE if self.number < other.number else CausalRelation.AFTER
+        is_before, is_after = _precedes(self, other), _precedes(other, self)
+        if is_before or is_after:
+            return CausalRelation.BEFORE if is_before else CausalRelation.AFTER
+        is_open = is_before is None or is_after is None
+        return CausalRelation.UNKNOWN if is_open else CausalRelation.CONCURRENT
+
+    def __str__(self) -> str:
+        return f"{self.publisher}#{self.number} [{self.vector or ''}]"
 
     def text(self, channel: str) -> bytes:
-        """The clock as JSON, for a message in `channel`: `[publisher, number, after]`.
+        """The clock as JSON, for a message in `channel`: `[publisher, number, after, *vector]`.
 
         after is `{channel: {publisher: number}}`, where "" is the message's own channel or
         publisher.
@@ -82,13 +142,33 @@ class CausalClock(NamedTuple):
         for (where, who), number in self.after.items():
             here = after.setdefault("" if where == channel else where, {})
             here["" if who == self.publisher else who] = number
-        fields = [self.publisher, self.number, after] if after else [self.publisher, self.number]
+        fields = [self.publisher, self.number, after, *(self.vector or ())]
         return json.dumps(fields, separators=(",", ":")).encode()
+
+
+def _precedes(first: CausalClock, second: CausalClock) -> bool | None:
+    """Whether the first message happened before the second; None if the clocks cannot tell."""
+    if first.vector is None or second.vector is None:
+        return None
+    time = first.vector.times[first.publisher]
+    if second.vector.times.get(first.publisher, 0) >= time:
+        return True
+    return None if time <= second.vector.dropped_up_to else False
+
+
+def _read_vector(publisher: str, times: Any, dropped: Any) -> VectorClock | None:
+    if type(times) is not dict or publisher not in times or len(times) > READ_MAX:
+        raise ValueError("a vector clock is an object that names its publisher")
+    numbers = [dropped, *times.values()]
+    if set(map(type, numbers)) != {int} or min(numbers) < 0 or max(map(len, times)) > 2 * NAME_MAX:
+        raise ValueError("a vector clock has names of publishers, and whole numbers")
+    # Not an error: whoever has read the greatest time writes a greater one, and must be delivered.
+    return VectorClock(times, dropped) if max(numbers) <= TIME_MAX else None
 
 
 def read_clock(fields: Any, channel: str) -> CausalClock:
     """Parse the JSON of `CausalClock.text`. Raises ValueError if coordq did not write it."""
-    if type(fields) is not list or len(fields) not in {2, 3}:
+    if type(fields) is not list or len(fields) not in {2, 3, 5}:
         raise ValueError("a clock is a publisher, a number and what it comes after")
     publisher, number, *rest = fields
     if type(publisher) is not str or not publisher or type(number) is not int or number < 1:
@@ -106,7 +186,8 @@ def read_clock(fields: Any, channel: str) -> CausalClock:
             after[where or channel, who or publisher] = count
     if len(after) > READ_MAX:
         raise ValueError(f"a clock names {len(after):,} messages")
-    return CausalClock(publisher, number, after)
+    vector = _read_vector(publisher, *rest[1:]) if rest[1:] else None
+    return CausalClock(publisher, number, after, vector)
 
 
 class HasCausalClock(Protocol):
@@ -158,6 +239,7 @@ class CausalContext:
         self._lock = Lock()
         self._after: dict[Stream, int] = {}  # the latest ones are last
         self._number = 0
+        self._vector = VectorClock({})
         self._start_as_new_publisher()
 
     def _start_as_new_publisher(self) -> None:
@@ -184,7 +266,12 @@ class CausalContext:
             for message in messages:
                 if message.clock is not None:
                     self._merge(message.channel, message.clock)
+                    if message.clock.vector is not None:
+                        self._vector = self._vector.merged(message.clock.vector)
             self._trim()
+        for message in messages:
+            if message.clock is not None:
+                _log.debug("%s saw in %s: %s", self.publisher, message.channel, message.clock)
 
     def _merge(self, channel: str, clock: CausalClock) -> None:
         for stream, number in clock.after.items():
@@ -223,11 +310,11 @@ class CausalContext:
             others = {stream: n for stream, n in self._after.items() if stream[0] != channel}
             first = self._number + 1
             self._number += amount
-            clocks = [
-                CausalClock(self.publisher, number, {**others, own_stream: number - 1})
-                for number in range(first + 1, self._number + 1)
-            ]
-            clocks.insert(0, CausalClock(self.publisher, first, {**others, **before}))
+            clocks = []
+            for number in range(first, self._number + 1):
+                after = others | (before if number == first else {own_stream: number - 1})
+                self._vector = self._vector.advanced(self.publisher)
+                clocks.append(CausalClock(self.publisher, number, after, self._vector))
             self._after = {**others, own_stream: self._number}
             self._trim()
             return ClockReservation(channel, clocks, before)

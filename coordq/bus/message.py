@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.bus import body as bodies
 from coordq.bus.channel import LANES
-from coordq.causal_clock import CausalClock, read_clock
+from coordq.causal_clock import CausalClock, CausalRelation, read_clock
 from coordq.errors import InvalidMessage, InvalidTime
 from coordq.ids import created_ms, is_id, new_id
 from coordq.json_fields import read_json
@@ -80,6 +80,19 @@ class Message(NamedTuple):
     def sent_ms(self) -> int:
         """When the sender created it, in milliseconds since 1970; 0 if unknown."""
         return created_ms(self.id) if is_id(self.id) else 0
+
+    def compare(self, other: Message) -> CausalRelation:
+        """What this message is to the other one: before, after, concurrent, or the same.
+
+        It is before if the other's publisher had sent or seen it, directly or through any chain of
+        messages. It is unknown if one was published without `causal=`, or if the later one knows of
+        128 publishers that have published since the earlier one. Raises InvalidMessage.
+        """
+        if not isinstance(other, Message):
+            raise InvalidMessage(f"{other!r:.60} is not a message: pass `delivery.message`.")
+        if self.clock is not None and other.clock is not None:
+            return self.clock.compare(other.clock)
+        return CausalRelation.SAME if self.id == other.id else CausalRelation.UNKNOWN
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON, without what only coordq needs."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -61,6 +62,8 @@ GAP: Final = "bus-order-gap"
 
 # -- publish ---------------------------------------------------------------------------------------
 
+_clock_log = logging.getLogger("coordq.causal")
+
 
 def check_context(causal: object, *, once: bool = False) -> None:
     """Raises InvalidOption unless `causal` is a CausalContext that can be used here, or None."""
@@ -116,6 +119,8 @@ def _publish_run(
         causal.undo(reserved)
         raise
     sent = sum(each.receivers > 0 and not each.shed for each in results)
+    for message, clock in zip(run[:sent], reserved.clocks, strict=False):
+        _clock_log.debug("published %s in %s: %s", message.id, message.channel, clock)
     if sent < len(run):
         causal.undo(reserved, sent)
     return results

@@ -90,6 +90,16 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "gossip, 1,000 members: all know a death, max, s": ("<=", 10),
     "gossip, 1,000 members, 600 s at full load: false deaths": ("<=", 0),
     "gossip, 1,000 members, 600 s at full load: gaps in the count": ("<=", 0),
+    **{f"clocks, {n} publishers: bytes per publisher": ("<=", 200) for n in (2, 10, 100)},
+    **{f"clocks, {n} publishers: read and merge, p50, ms": ("<=", 10) for n in (2, 10, 100)},
+    "claims, 10 agents, 500 tasks, by version, each in a random order: lost, %": ("<=", 5),
+    **{
+        f"claims, {n} agents, 500 tasks, by role, without versions (recommended): lost, %": (
+            "<=",
+            0,
+        )
+        for n in (10, 100)
+    },
     "breaker: guard a call, closed, us": ("<=", 50),
     "breaker: known to 10 other clients after, ms": ("<=", 5_000),
     "agents, 1,000: find by role, p50, ms": ("<=", 5),

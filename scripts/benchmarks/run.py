@@ -32,6 +32,7 @@ from benchmarks.coordination import (
     verdicts,
 )
 from benchmarks.redis_server import BenchmarkServer
+from benchmarks.state import claims, clocks
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {
@@ -48,6 +49,8 @@ STEPS: dict[str, Step] = {
     "cluster": lambda _: cluster.compare_primaries(),
     "gossip": lambda _: gossip.convergence(),
     "gossip-false-deaths": lambda _: gossip.false_deaths(),
+    "clocks": lambda _: clocks.clocks(),
+    "claims": claims.claims,
     "flows": flows.flows,
     "fairness": fairness.fairness,
     "limits": limits.limits,
@@ -65,6 +68,8 @@ STEPS: dict[str, Step] = {
     "thousand-agents": thousand_agents.thousand_agents,
 }
 ONCE = (
+    "clocks",
+    "claims",
     "gossip",
     "gossip-false-deaths",
     "elections",

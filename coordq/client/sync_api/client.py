@@ -33,12 +33,11 @@ from coordq.work.events import Event
 from coordq.work.queue import NamespaceStats
 
 if TYPE_CHECKING:
-    from coordq.client.sync_api.state.memory import MemoryAPI
-
     from coordq.client.sync_api.coordination.consensus import ConsensusAPI
     from coordq.client.sync_api.coordination.gossip import GossipAPI
     from coordq.client.sync_api.coordination.judges import JudgesAPI
     from coordq.client.sync_api.coordination.verdicts import VerdictsAPI
+    from coordq.client.sync_api.state.memory import MemoryAPI
 
 
 class Client(APIBase):

@@ -13,13 +13,12 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, Self
 
-from coordq.client.sync_api.state.memory_index import MemoryIndex
-
 from coordq.client.memory import operations
 from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import LIMIT_MAX, MemorySearch
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.concurrency import per_loop, run_in_thread
+from coordq.client.sync_api.state.memory_index import MemoryIndex
 from coordq.engine.memory.rows import RowFilter
 from coordq.engine.sync_engine import Engine
 from coordq.errors import InvalidMemoryEntry, InvalidOption, ReadOnly, RedisFull
