@@ -1,7 +1,8 @@
 """Chapter 14. Claims and leases.
 
 A claim is the exclusive right to run a task, and its lease limits it in time. Workers claim tasks
-for you; this chapter does it manually.
+for you; this chapter does it manually, as an agent does that runs outside workers. In a shell the
+same steps are `coordq claim`, `coordq beat` and `coordq finish`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import pytest
 
 from coordq import Client
-from coordq.errors import Conflict
+from coordq.errors import Conflict, StaleClaim
 
 
 def test_a_task_can_be_claimed_by_id(client: Client) -> None:
@@ -37,3 +38,32 @@ def test_a_claim_has_a_lease(client: Client) -> None:
     client.tasks.claim(handle.id, claimant="ada")
 
     assert 0 < (handle.get().lease_left_ms or 0) <= 10_000
+
+
+def test_an_agent_claims_by_role_and_capabilities(client: Client) -> None:
+    """Redis chooses the next task that fits, so agents never conflict. Their runs are counted."""
+    handle = client.tasks.enqueue("translate", {"word": "cat"}, role="writer", capabilities=["fr"])
+    assert client.tasks.claim(claimant="grace", role="writer", names=["translate"]) is None
+
+    task = client.tasks.claim(
+        claimant="ada", role="writer", capabilities=["fr"], names=["translate"], wait=60
+    )
+    assert task is not None
+    task.progress(1, 2, f"looking up {task.args['word']}")  # renews the lease, as task.beat() does
+    task.finish("chat")  # or task.fail(error), or task.release()
+
+    assert handle.result() == "chat"
+    assert [(one.name, one.succeeded) for one in client.agents.stats()] == [("ada", 1)]
+
+
+def test_the_task_of_a_silent_agent_is_back_after_its_lease(client: Client) -> None:
+    """The next claim has a greater fence, and the result of the first one is refused."""
+    client.tasks.enqueue("proofread")
+    silent = client.tasks.claim(claimant="ada", names=["proofread"], lease=0.1)
+    second = client.tasks.claim(claimant="grace", names=["proofread"], wait=60)
+
+    assert silent is not None
+    assert second is not None
+    assert second.fence > silent.fence
+    with pytest.raises(StaleClaim):
+        silent.finish("too late")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.fleet.agents import registry
+from coordq.fleet.agents import registry, totals
 from coordq.fleet.agents.agent_profile import make_profile
 from coordq.fleet.agents.registry import UpdateResult
 from tests.fleet.consistency.lost_reply_cases import case
@@ -141,3 +141,14 @@ def expire_agents(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert kinds(shard)[2:] == ["agent-left", "stand-in"]
 
     return registry.expire_agents(7, after_s=0), check
+
+
+@case
+def add_agent_totals(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The runs are counted once."""
+
+    def check(_: Any) -> None:
+        assert shard.execute("HGET", shard.key("agent-totals"), "ann") == b"2 1 30"
+
+    counts = {"ann": totals.AgentTotals(2, 1, 30)}
+    return totals.add_agent_totals("w1", counts, {}, keep_ms=600_000), check

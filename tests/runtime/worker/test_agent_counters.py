@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from coordq.client.client import Client
+from coordq.engine import keys
 from coordq.fleet.agents.stats import AgentStats
 from coordq.runtime.worker import agent_counters
 from coordq.runtime.worker.agent_counters import AgentCounterTable
@@ -162,3 +163,27 @@ def test_stats_of_agents_cover_all_workers(
 def test_counters_of_agents_do_not_need_a_full_heartbeat() -> None:
     """They change with every task, so they may be reported a few seconds late."""
     assert "by_agent" in COUNTERS
+
+
+@pytest.mark.live
+@pytest.mark.chaos
+def test_stats_outlive_workers(new_worker: NewWorker, client: Client, tmp_path: Path) -> None:
+    """A worker that stops saves its last runs; a killed one has saved them at intervals."""
+    (tmp_path / "crew.py").write_text(textwrap.dedent(CREW))
+    crew = (str(tmp_path / "crew.py"),)
+    stopped = new_worker(targets=crew, beat_s=20, lease_s=120)
+    client.tasks.run("praise", wait_timeout=60)
+    stopped.stop()
+    assert counts(client, "ada") == (1, 0, 0, 0)
+
+    killed = new_worker(targets=crew, beat_s=0.2, lease_s=60)
+    client.tasks.enqueue("despair")
+    wait_until(lambda: counts(client, "ada")[:2] == (1, 1), what="the runs of both workers")
+    killed.signal_all(signal.SIGKILL)
+    (info,) = client.engine.execute(
+        0, "KEYS", keys.worker(keys.root(client.engine.namespace, 0), "*")
+    )
+    client.engine.execute(0, "DEL", info)  # as after three leases
+
+    assert counts(client, "ada") == (1, 1, 0, 0)
+    assert client.agents.get("ada").success_percent == 50

@@ -6,7 +6,16 @@ from collections.abc import Callable
 from typing import Any
 
 from coordq.engine.call import Call
-from coordq.work import cancel, claim, dead_letters, finish, queries, queue, task_output
+from coordq.work import (
+    cancel,
+    claim,
+    dead_letters,
+    external_claim,
+    finish,
+    queries,
+    queue,
+    task_output,
+)
 from coordq.work import enqueue as ordering
 from coordq.work import heartbeat as work_heartbeat
 from coordq.work.events import add_event as note
@@ -365,3 +374,26 @@ def get_namespace_stats(shard: ShardClient) -> tuple[Call[Any], Check]:
         assert seen.queues[0].ready == 1
 
     return queue.get_namespace_stats(0), check
+
+
+@case
+def list_ready_routes(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    shard.enqueue()
+
+    def check(ready: Any) -> None:
+        assert len(ready.routes["default"]) == shard.queue().ready == 1
+
+    return external_claim.list_ready_routes(0, ["default"]), check
+
+
+@case
+def renew_claim(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The claim is still held."""
+    shard.enqueue()
+    (held,) = shard.claim(1).claims
+
+    def check(status: Any) -> None:
+        assert (status.verdict, status.claim) == ("held", held)
+
+    return external_claim.renew_claim(held.key, 60_000, with_args=True), check

@@ -1,0 +1,102 @@
+"""`coordq claim`, `beat` and `finish`."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from coordq import Client
+from tests.interfaces.conftest import Shell
+
+pytestmark = pytest.mark.live
+
+AGENT = r"""
+set -eu
+coordq() { "$PYTHON" -m coordq "$@"; }
+field() { printf '%s\n' "$task" | sed -n "s/.*\"$1\": *\"\([^\"]*\)\".*/\1/p"; }
+silent=$(coordq claim --claimant silent --capability text --lease 100ms)
+task=$(coordq claim --claimant shell --capability text --wait 1m --lease 10m --json)
+coordq beat "$(field token)" --done 1 --total 2 --json > /dev/null
+coordq finish "$silent" --text late --json || echo "exit code $?"
+echo "\"$(field word)\"" | tr a-z A-Z | coordq finish "$(field token)" --result @- --json
+"""
+
+
+@pytest.fixture
+def shell(redis_url: str, namespace: str) -> Shell:
+    """Runs commands in this process."""
+    return Shell(redis_url, namespace)
+
+
+def test_a_shell_script_takes_over_from_a_silent_agent(client: Client, url: str) -> None:
+    """Each step is a process of its own, and no worker or supervisor runs."""
+    handle = client.tasks.enqueue("shout", {"word": "hello"}, capabilities=["text"])
+    environment = {**os.environ, "COORDQ_URL": url, "PYTHON": sys.executable}
+
+    done = subprocess.run(
+        ["/bin/sh", "-c", AGENT],
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=300,
+    )
+
+    assert done.returncode == 0, done.stderr
+    refusal, outcome = done.stdout.split("\n", 1)
+    assert (refusal, json.loads(done.stderr)["error"]["code"]) == ("exit code 5", "stale-claim")
+    assert json.loads(outcome) == {"id": handle.id, "outcome": "succeeded"}
+    assert handle.result(60) == "HELLO"
+
+
+def test_finish_also_releases_and_fails(client: Client, shell: Shell) -> None:
+    """Each may be repeated."""
+    handle = client.tasks.enqueue("a")
+    for outcome, words in {
+        "released": "--release",
+        "retrying": "--error no --delay 0s",
+        "failed": "--error never --no-retry",
+    }.items():
+        token = shell.line("claim", "a", "--claimant", "sh", "--wait", "1m")
+        for _ in range(2):
+            assert shell.json("finish", token, *words.split())["outcome"] == outcome
+
+    assert (handle.get().state, handle.get().attempt) == ("failed", 2)
+    assert shell("claim", "--claimant", "sh").exit_code == 3
+    assert shell.json("agent", "stats")[0]["failed"] == 2
+
+
+def test_beat_reports_progress_and_learns_of_a_cancel(client: Client, shell: Shell) -> None:
+    """A message alone keeps the numbers; the audit finds nothing wrong with the claim."""
+    handle = client.tasks.enqueue("a")
+    token = shell.line("claim", "--claimant", "sh")
+    shell.json("beat", token, "--done", "1", "--total", "4")
+    shell.json("beat", token, "--message", "reading")
+    assert (handle.get().progress or {}).items() >= {("fraction", 0.25), ("message", "reading")}
+    assert shell("audit").exit_code == 0
+    handle.cancel()
+
+    refused = shell("beat", token, "--json")
+    assert (refused.exit_code, json.loads(refused.stderr)["error"]["code"]) == (1, "task-cancelled")
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--text a --release", "only one"),
+        ("--no-retry", "needs --error"),
+        ("--delay 1s", "needs --error"),
+        ("--release --cost 1", "no --cost"),
+        ("--result hello", "use --text"),
+        ("", "not the token"),
+    ],
+)
+def test_finish_refuses_what_makes_no_sense(shell: Shell, words: str, message: str) -> None:
+    """Before anything is changed."""
+    refused = shell("finish", "token", *words.split())
+
+    assert (refused.exit_code, message in refused.stderr) == (2, True)
