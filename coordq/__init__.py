@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from coordq.client.async_api.flows import AsyncFlowHandle as AsyncFlowHandle
     from coordq.client.async_api.sessions import AsyncSession as AsyncSession
     from coordq.client.async_api.state.claimed_task import AsyncClaimedTask as AsyncClaimedTask
+    from coordq.client.async_api.state.plan import AsyncPlan as AsyncPlan
     from coordq.client.async_api.subscription import AsyncSubscription as AsyncSubscription
     from coordq.client.async_api.tasks import AsyncTaskHandle as AsyncTaskHandle
     from coordq.client.async_client import AsyncClient as AsyncClient
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from coordq.client.sync_api.flows import FlowHandle as FlowHandle
     from coordq.client.sync_api.sessions import Session as Session
     from coordq.client.sync_api.state.claimed_task import ClaimedTask as ClaimedTask
+    from coordq.client.sync_api.state.plan import Plan as Plan
     from coordq.client.sync_api.subscription import Subscription as Subscription
     from coordq.client.sync_api.tasks import TaskHandle as TaskHandle
     from coordq.consensus.byzantine.certificate import Certificate as Certificate
@@ -73,6 +75,7 @@ if TYPE_CHECKING:
     from coordq.state.memory.entry import MemoryStats as MemoryStats
     from coordq.state.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.state.memory.records import ExpertVote as ExpertVote
+    from coordq.state.plans.calls import PlanInfo as PlanInfo
     from coordq.work.flow.flow import Flow as Flow
     from coordq.work.flow.step import Step as Step
     from coordq.work.flow.synthesis import AgentAnswer as AgentAnswer
@@ -105,6 +108,7 @@ _MODULE_OF = {
     "AsyncClient": "coordq.client.async_client",
     "AsyncDelivery": "coordq.client.async_api.delivery",
     "AsyncFlowHandle": "coordq.client.async_api.flows",
+    "AsyncPlan": "coordq.client.async_api.state.plan",
     "AsyncSession": "coordq.client.async_api.sessions",
     "AsyncSubscription": "coordq.client.async_api.subscription",
     "AsyncTaskHandle": "coordq.client.async_api.tasks",
@@ -132,6 +136,8 @@ _MODULE_OF = {
     "Message": "coordq.bus.message",
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.options",
+    "Plan": "coordq.client.sync_api.state.plan",
+    "PlanInfo": "coordq.state.plans.calls",
     "PublishResult": "coordq.client.operations.publish",
     "Quorum": "coordq.work.verdicts.quorum",
     "Verdict": "coordq.work.verdicts.verdict",

@@ -203,6 +203,10 @@ class FleetNotFound(NotFound):
     """No fleet or group of this name is running. Start it with `coordq fleet up`."""
 
 
+class PlanNotFound(NotFound):
+    """No plan has this name, or it was deleted. `coordq plan open` creates one."""
+
+
 class FlowNotFound(NotFound):
     """No flow has this id. Check it; or the flow was deleted after its retention."""
 

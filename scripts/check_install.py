@@ -94,6 +94,13 @@ try:
 except coordq.errors.ColdStoreUnreachable as error:
     assert "connection" in error.message
 """,
+    "plans": """
+import coordq
+with coordq.connect() as client:
+    with client.plans.open("release", me="ada") as plan:
+        plan.add("docs", title="Write the guide")
+    assert client.plans.open("release", me="bob")["docs"].title == "Write the guide"
+""",
     "rq": """
 import coordq, redis, rq
 with coordq.connect("embedded://data"):

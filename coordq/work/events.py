@@ -83,6 +83,9 @@ EVENTS = (
     # the bus; subject: a consumer group
     "bus-group-dropped",
     "bus-order-gap",
+    # shared plans; subject: the plan
+    "plan-diverged",
+    "plan-conflicts-frequent",
 )
 """All kinds of events.
 

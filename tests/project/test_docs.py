@@ -22,7 +22,7 @@ import pytest
 import coordq
 from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import errors
-from coordq.engine import agent_keys, bus_keys, keys
+from coordq.engine import agent_keys, bus_keys, keys, plan_keys
 from coordq.engine.memory import memory_keys
 from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
@@ -341,6 +341,7 @@ def key_table() -> str:
     rows = []
     functions = [
         *inspect.getmembers(keys, inspect.isfunction),
+        *inspect.getmembers(plan_keys, inspect.isfunction),
         *inspect.getmembers(bus_keys, inspect.isfunction),
         *inspect.getmembers(memory_keys, inspect.isfunction),
         *inspect.getmembers(verdict_keys, inspect.isfunction),

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from coordq.client.async_api.coordination.judges import AsyncJudgesAPI
     from coordq.client.async_api.coordination.verdicts import AsyncVerdictsAPI
     from coordq.client.async_api.state.memory import AsyncMemoryAPI
+    from coordq.client.async_api.state.plans import AsyncPlansAPI
 
 
 class AsyncClient(AsyncAPIBase):
@@ -44,6 +45,7 @@ class AsyncClient(AsyncAPIBase):
 
     _consensus: AsyncConsensusAPI
     _gossip: AsyncGossipAPI
+    _plans: AsyncPlansAPI
 
     def __init__(
         self, engine: AsyncEngine, *, consensus: str | None = None, gossip: str | None = None
@@ -122,6 +124,15 @@ class AsyncClient(AsyncAPIBase):
         return AsyncVerdictsAPI(self._engine, self.judges)
 
     @property
+    def plans(self) -> AsyncPlansAPI:
+        """Plans and small shared values that many edit at once, also while they are cut off."""
+        if "_plans" not in vars(self):
+            from coordq.client.async_api.state.plans import AsyncPlansAPI
+
+            vars(self).setdefault("_plans", AsyncPlansAPI(self._engine, self))
+        return self._plans
+
+    @property
     def gossip(self) -> AsyncGossipAPI:
         """Live members, their metadata and small broadcasts; they work while Redis is down."""
         if "_gossip" not in vars(self):
@@ -146,6 +157,8 @@ class AsyncClient(AsyncAPIBase):
 
     async def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        if "_plans" in vars(self):
+            await self._plans.close()
         if "_consensus" in vars(self):
             await self._consensus.close()
         if "_gossip" in vars(self):

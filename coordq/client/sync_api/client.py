@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from coordq.client.sync_api.coordination.judges import JudgesAPI
     from coordq.client.sync_api.coordination.verdicts import VerdictsAPI
     from coordq.client.sync_api.state.memory import MemoryAPI
+    from coordq.client.sync_api.state.plans import PlansAPI
 
 
 class Client(APIBase):
@@ -45,6 +46,7 @@ class Client(APIBase):
 
     _consensus: ConsensusAPI
     _gossip: GossipAPI
+    _plans: PlansAPI
 
     def __init__(
         self, engine: Engine, *, consensus: str | None = None, gossip: str | None = None
@@ -123,6 +125,15 @@ class Client(APIBase):
         return VerdictsAPI(self._engine, self.judges)
 
     @property
+    def plans(self) -> PlansAPI:
+        """Plans and small shared values that many edit at once, also while they are cut off."""
+        if "_plans" not in vars(self):
+            from coordq.client.sync_api.state.plans import PlansAPI
+
+            vars(self).setdefault("_plans", PlansAPI(self._engine, self))
+        return self._plans
+
+    @property
     def gossip(self) -> GossipAPI:
         """Live members, their metadata and small broadcasts; they work while Redis is down."""
         if "_gossip" not in vars(self):
@@ -147,6 +158,8 @@ class Client(APIBase):
 
     def close(self) -> None:
         """Sends what is pending, and disconnects. An embedded server stops with its last client."""
+        if "_plans" in vars(self):
+            self._plans.close()
         if "_consensus" in vars(self):
             self._consensus.close()
         if "_gossip" in vars(self):

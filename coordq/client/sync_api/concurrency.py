@@ -6,8 +6,11 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
 from contextlib import AbstractContextManager, nullcontext
 from typing import Generic, Protocol, TypeVar
+
+from coordq.errors import ClientClosed
 
 R = TypeVar("R")
 sleep = time.sleep
@@ -52,3 +55,13 @@ def time_limit(_seconds: float) -> AbstractContextManager[None]:
 def run_in_thread(function: Callable[[], R]) -> R:
     """Calls the function in this thread, which may block."""
     return function()
+
+
+def result_of(future: Future[R]) -> R:
+    """Waits for work of another thread; Ctrl-C cancels it. Raises ClientClosed."""
+    try:
+        return future.result()
+    except CancelledError:
+        raise ClientClosed("The client was closed during the call.") from None
+    finally:
+        future.cancel()

@@ -8,10 +8,11 @@ import selectors
 import threading
 import weakref
 from collections.abc import Awaitable, Callable
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
 from typing import Final, TypeVar
 
 from coordq.background_tasks import BackgroundTasks
+from coordq.client.sync_api.concurrency import result_of
 from coordq.errors import ClientClosed
 
 R = TypeVar("R")
@@ -86,13 +87,7 @@ class LoopRunner:
 
     def run(self, work: Callable[[], Awaitable[R]]) -> R:
         """Returns the result of `work()`; Ctrl-C cancels it. Raises ClientClosed."""
-        future = self._thread().submit(work)
-        try:
-            return future.result()
-        except CancelledError:
-            raise ClientClosed("The client was closed during the call.") from None
-        finally:
-            future.cancel()
+        return result_of(self._thread().submit(work))
 
     def close(self, clean_up: Callable[[], Awaitable[object]]) -> None:
         """Refuses further work, runs `clean_up()` if there was any, and ends the thread."""

@@ -1,0 +1,116 @@
+"""An open plan: a local replica that syncs with all others through Redis."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from datetime import timedelta
+from typing import Any, Self, TypeVar
+
+from coordq.client import arguments
+from coordq.client.async_api import concurrency
+from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.plans import operations
+from coordq.client.plans.open_plans import OpenPlans
+from coordq.client.plans.replicator import ChangeBuffer, Replicator
+from coordq.errors import ClientClosed
+from coordq.state.plans.plan_view import PlanView
+from coordq.state.plans.records import PlanChange, PlanConflict
+
+R = TypeVar("R")
+
+
+class AsyncPlan(PlanView, AsyncAPIBase):
+    """A replica of a shared plan, which threads may share. Made by `client.plans.open`.
+
+    Reads and edits are local and never wait for Redis. Edits are sent in the background; until
+    `sync` or `close` has returned, they may end with the process.
+    """
+
+    def __init__(self, client: Any, plans: OpenPlans, replicator: Replicator) -> None:
+        PlanView.__init__(self, replicator.replica)
+        AsyncAPIBase.__init__(self, client.engine)
+        self._client, self._plans, self._replicator = client, plans, replicator
+        self.replica = replicator.replica
+        self.name, self.me = replicator.name, replicator.steps.me
+
+    async def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
+        self._replicator.check_open()
+        return await concurrency.result_of(self._plans.thread.submit(work))
+
+    @property
+    def unsent(self) -> int:
+        """How many edits of this replica Redis has not acknowledged."""
+        return self.replica.unsent
+
+    async def sync(self) -> None:
+        """Waits until Redis has all edits made here so far, and this replica all that Redis had.
+
+        Raises RedisUnreachable, RedisFull or ReadOnly; the edits are kept, and sent when that is
+        possible. Raises PlanNotFound after the plan was deleted.
+        """
+        await self._call(self._replicator.sync)
+
+    async def go_offline(self) -> None:
+        """Stops sending and receiving. A real cut needs neither this nor `go_online`."""
+        await self._call(self._replicator.stop)
+
+    async def go_online(self) -> None:
+        """Sends and receives again, and waits like `sync`."""
+        await self._call(self._replicator.start)
+        await self.sync()
+
+    async def trim(self) -> None:
+        """Replaces the history by a snapshot now, as writers do by themselves; errors as `sync`."""
+        await self._call(self._replicator.trim)
+
+    async def conflicts(self) -> list[PlanConflict]:  # type: ignore[override, unused-ignore]
+        """Syncs, and returns the conflicts that any replica has found: each once, oldest first.
+
+        Redis keeps the newest 1,000, in at most 400 KB, also across trims. A value is cut after
+        1,000 characters. Raises like `sync`.
+        """
+        await self._call(self._replicator.report_all)
+        cursor = self._replicator.steps.cursor
+        return await self._run(operations.read_conflicts(self._namespace, cursor))
+
+    def watch(self, timeout: float | timedelta | None = None) -> AsyncIterator[PlanChange]:
+        """Yields the changes made from this call on, here or elsewhere, until the plan is closed.
+
+        timeout: it ends after so many seconds without a change.
+
+        Changes that were trimmed before they arrived come as their result. A watcher that is more
+        than 10,000 changes behind misses the oldest. Raises InvalidTime, PlanNotFound.
+        """
+        return self._changes(self._replicator.new_buffer(), arguments.timeout("timeout", timeout))
+
+    async def _changes(
+        self, buffer: ChangeBuffer, timeout_s: float | None
+    ) -> AsyncIterator[PlanChange]:
+        while True:
+            try:
+                await self._call(lambda: self._replicator.wait_for_changes(buffer, timeout_s))
+            except ClientClosed:
+                if self._replicator.is_inherited:
+                    raise
+            if not buffer.changes:
+                return
+            while buffer.changes:
+                yield buffer.changes.popleft()
+
+    async def close(self) -> None:
+        """Sends the unsent edits, also when offline, and stops syncing. Reads still work.
+
+        Raises like `sync`; then the plan is closed too, and those edits are lost.
+        """
+        one, plans = self._replicator, self._plans
+        if not (one.is_closed or one.is_inherited):
+            await concurrency.result_of(plans.thread.submit(lambda: plans.close_plan(one)))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __repr__(self) -> str:
+        return f"<AsyncPlan {self.name!r} as {self.me!r}>"

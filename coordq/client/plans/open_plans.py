@@ -1,0 +1,75 @@
+"""The plans that a client has open in one process, and the thread on which they sync.
+
+Both clients use a thread: so edits travel while the caller computes, and a plan belongs to no event
+loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from coordq.client.operations.run_operation import run_operation_async
+from coordq.client.plans import operations
+from coordq.client.plans.replica_sync import ReplicaSync
+from coordq.client.plans.replicator import Replicator
+from coordq.client.sync_api.loop_runner import LoopThread
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.redis_url import RedisURL
+from coordq.errors import CoordqError, InvalidOption
+from coordq.ids import new_id
+from coordq.state.plans import calls
+
+_log = logging.getLogger("coordq.plans")
+
+
+class OpenPlans:
+    """Opens and closes replicas. Its coroutines run on `thread`, which starts on first use."""
+
+    def __init__(self, address: RedisURL, shards: int, redis_timeout_s: float | None) -> None:
+        self.thread = LoopThread()
+        self._engine = AsyncEngine(address, redis_timeout_s=redis_timeout_s, name="coordq-plans")
+        self._engine.shards = shards
+        self._open: set[Replicator] = set()
+
+    async def open(
+        self, name: str, me: str, wanted: calls.PlanOptions, *, create: bool
+    ) -> Replicator:
+        """Loads a plan, and starts its background work."""
+        engine = self._engine
+        at = operations.first_cursor(name, engine.shards)
+        operations.new_replica(me)  # with a bad name or without the extra, nothing is created
+        options = await engine.run(calls.create(at, new_id() if create else "", wanted))
+        stored = await run_operation_async(engine, operations.load(engine.namespace, at))
+        if wanted.window_ms not in (0, options.window_ms):
+            raise InvalidOption(
+                f"Plan {name!r} was created with another conflict_window. Leave it out.",
+                option="conflict_window",
+            )
+        replicator = Replicator(engine, ReplicaSync(engine.namespace, stored, me, options))
+        self._open.add(replicator)
+        await replicator.start()
+        return replicator
+
+    async def close_plan(self, replicator: Replicator) -> None:
+        """Closes one plan. Raises the error that kept it from sending its last edits."""
+        try:
+            await replicator.close()
+        finally:
+            self._open.discard(replicator)
+
+    def close(self) -> None:
+        """Closes all plans and ends the thread; blocks until then."""
+        self.thread.close(self._close_all)
+
+    async def _close_all(self) -> None:
+        try:
+            await asyncio.gather(*map(self._close_or_log, tuple(self._open)))
+        finally:
+            await self._engine.close()
+
+    async def _close_or_log(self, one: Replicator) -> None:
+        try:
+            await self.close_plan(one)
+        except CoordqError as error:
+            _log.warning("plan %s: %d edits are lost: %s", one.name, one.replica.unsent, error)

@@ -1,0 +1,255 @@
+"""The background work of an open plan: it sends and receives edits, and wakes watchers.
+
+All coroutines run on the client's plan thread, see `open_plans.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import threading
+import weakref
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from coordq import clock
+from coordq.background_tasks import BackgroundTasks
+from coordq.client.operations.operation import BLOCK_S, Operation
+from coordq.client.operations.run_operation import run_operation_async
+from coordq.client.plans.replica_sync import ReplicaSync
+from coordq.engine import keys, plan_keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import ClientClosed, CoordqError, RedisFull, RedisUnreachable
+from coordq.state.plans.records import PlanChange
+
+R = TypeVar("R")
+BATCH_PAUSE_MAX_S: Final = 0.02
+SEALED_PAUSE_S: Final = 0.02
+RETRY_S: Final = 0.5
+DIGEST_SHARE: Final = 0.02
+"""The share of the time that comparing digests may take: it reads the whole plan."""
+WATCHED_MAX: Final = 10_000
+_log = logging.getLogger("coordq.plans")
+
+
+class ChangeBuffer:
+    """The newest changes that a watcher has not taken yet."""
+
+    def __init__(self) -> None:
+        self.changes: deque[PlanChange] = deque(maxlen=WATCHED_MAX)
+
+
+class Replicator:
+    """Keeps one replica and Redis up to date with each other."""
+
+    def __init__(self, engine: AsyncEngine, steps: ReplicaSync) -> None:
+        self.engine, self.steps, self.replica = engine, steps, steps.replica
+        self.name = steps.cursor.name
+        self.is_online = self.is_closed = False
+        self._loop, self._pid = asyncio.get_running_loop(), os.getpid()
+        self._tasks = BackgroundTasks()
+        self._step_lock = asyncio.Lock()
+        self._edited, self._changed = asyncio.Event(), asyncio.Event()
+        self._is_wake_pending = False
+        self._buffers: weakref.WeakSet[ChangeBuffer] = weakref.WeakSet()
+        self._compared, self._compare_after = "", 0.0
+        self.replica.on_edit = self._on_edit
+        _replicators.add(self)
+
+    # -- from any thread -----------------------------------------------------------------------
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it came into this process by a fork."""
+        return self._pid != os.getpid()
+
+    def check_open(self) -> None:
+        """Raises ClientClosed or PlanNotFound if edits can no longer be sent."""
+        if self.is_inherited:
+            raise ClientClosed(f"Plan {self.name!r} was opened before a fork. Open it again.")
+        if self.is_closed:
+            raise ClientClosed(f"Plan {self.name!r} is closed. Open it again.")
+        if self.steps.is_deleted:
+            raise self.steps.deleted_error()
+
+    def new_buffer(self) -> ChangeBuffer:
+        """Returns a buffer that gets all changes from now on, as long as it is referred to."""
+        self.check_open()
+        with self.replica.lock:
+            self._fill_buffers()
+            self._buffers.add(buffer := ChangeBuffer())
+        return buffer
+
+    def _fill_buffers(self) -> None:
+        with self.replica.lock:
+            changes = self.replica.take_changes()
+            for buffer in self._buffers:
+                buffer.changes.extend(changes)
+
+    def _on_edit(self) -> None:
+        if not self._is_wake_pending:
+            self._is_wake_pending = True
+            self._loop.call_soon_threadsafe(self._wake)
+
+    # -- what callers wait for -----------------------------------------------------------------
+
+    async def run(self, operation: Operation[R]) -> R:
+        """Runs an operation. Raises RedisUnreachable while the plan is offline."""
+        self.check_open()
+        if not self.is_online:
+            raise RedisUnreachable(f"Plan {self.name!r} is offline. Call `go_online()` first.")
+        return await run_operation_async(self.engine, operation)
+
+    async def start(self) -> None:
+        """Starts the background work, unless it runs."""
+        if not self.is_online:
+            self.is_online = True
+            self._edited.set()
+            self._tasks.keep_running(lambda: self._repeat(self._send_when_edited))
+            self._tasks.keep_running(lambda: self._repeat(self._receive_when_written))
+
+    async def stop(self) -> None:
+        """Ends the background work; edits stay local."""
+        self.is_online = False
+        await self._tasks.close()
+
+    async def sync(self) -> None:
+        """Returns when Redis has all edits made so far, and the replica all that Redis had."""
+        steps, resets, target = self.steps, -1, 0
+        await self._step(steps.receive)
+        while steps.has_unsent:
+            if resets != steps.resets:  # edits were repeated, so they are counted anew
+                resets, target = steps.resets, steps.acknowledged + self.replica.unsent
+            if steps.acknowledged >= target:
+                break  # the rest was made after the call
+            await self._send()
+        with suppress(RedisFull):
+            await self._step(steps.report)
+
+    async def report_all(self) -> None:
+        """Syncs, and stores every conflict that this replica has found."""
+        await self.sync()
+        with suppress(RedisFull):
+            await self._step(self.steps.report_all)
+
+    async def trim(self) -> None:
+        """Returns when this or another replica has trimmed the plan."""
+        await self.sync()
+        base = self.steps.cursor.snapshot_id
+        while self.steps.cursor.snapshot_id == base:
+            await self._step(self.steps.trim)
+            if self.steps.cursor.snapshot_id == base:
+                await asyncio.sleep(SEALED_PAUSE_S)
+                await self._step(self.steps.receive)
+
+    async def wait_for_changes(self, buffer: ChangeBuffer, timeout_s: float | None) -> None:
+        """Waits until the buffer has a change, the time is over, or the plan is closed."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                self._fill_buffers()
+                while not (buffer.changes or self.is_closed):
+                    self.check_open()
+                    self._changed.clear()
+                    await self._changed.wait()
+                    self._fill_buffers()
+
+    async def close(self) -> None:
+        """Sends what is unsent, and ends the background work, also if sending fails."""
+        with self.replica.lock:
+            self.replica.read_only = "it is closed; open it again"
+        try:
+            await self._tasks.close()
+            if self.steps.has_unsent and not (self.is_closed or self.steps.is_deleted):
+                self.is_online = True
+                await self.sync()
+        finally:
+            self.is_closed, self.is_online = True, False
+            if self._buffers:
+                self._fill_buffers()
+            self._changed.set()
+
+    # -- in the background ---------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        self._is_wake_pending = False
+        self._edited.set()
+        self._changed.set()
+
+    async def _step(self, step: Callable[[], Operation[R]]) -> R:
+        async with self._step_lock:
+            try:
+                return await self.run(step())
+            finally:
+                self._changed.set()
+                if self.steps.has_unsent:
+                    self._edited.set()
+
+    async def _send(self) -> None:
+        await self._step(self.steps.send)
+        if self.steps.cursor.is_sealed:
+            await asyncio.sleep(SEALED_PAUSE_S)
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        logged = ""
+        while not self.steps.is_deleted:
+            try:
+                await work()
+                logged = ""
+            except CoordqError as error:
+                if logged != error.code:
+                    _log.warning("plan %s is not in sync: %s", self.name, error)
+                logged = error.code
+                await asyncio.sleep(RETRY_S)
+
+    async def _send_when_edited(self) -> None:
+        await self._edited.wait()
+        self._edited.clear()
+        if self.steps.has_unsent:
+            began = clock.monotonic()
+            await self._send()
+            await self._step(self.steps.report)
+            await _pause_after(began)
+
+    async def _receive_when_written(self) -> None:
+        at = self.steps.cursor
+        key = plan_keys.plan_deltas(keys.root(self.engine.namespace, at.shard), at.name)
+        words = ("XREAD", "COUNT", 1, "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, at.position)
+        # This only wakes us. The script reads, since it also notices trims and lost entries.
+        is_quiet = not await self.engine.execute(at.shard, *words, timeout_s=BLOCK_S)
+        began = clock.monotonic()
+        async with self._step_lock:
+            if self.steps.cursor.position != at.position:
+                return  # a send has read it
+        await self._step(self.steps.receive)
+        await self._step(lambda: self.steps.report(of_others=is_quiet))
+        if is_quiet:
+            await self._compare_digest()
+        else:
+            await _pause_after(began)
+
+    async def _compare_digest(self) -> None:
+        began, position = clock.monotonic(), self.steps.cursor.position
+        is_due = position != self._compared and began >= self._compare_after
+        if is_due and await self._step(self.steps.compare_digest):
+            self._compared = position
+            self._compare_after = began + min((clock.monotonic() - began) / DIGEST_SHARE, 30)
+
+
+async def _pause_after(began: float) -> None:
+    """Pauses as long as a step took, so that batches grow with the load."""
+    await asyncio.sleep(min(clock.monotonic() - began, BATCH_PAUSE_MAX_S))
+
+
+_replicators: weakref.WeakSet[Replicator] = weakref.WeakSet()
+
+
+def _refuse_inherited_edits() -> None:
+    for one in _replicators:
+        one.replica.lock = threading.RLock()  # the thread that may hold it does not exist here
+        one.replica.read_only = "it was opened before a fork; open it again"
+
+
+os.register_at_fork(after_in_child=_refuse_inherited_edits)

@@ -1,0 +1,43 @@
+"""The Redis keys of shared plans; see `engine/keys.py`. A plan lives on one shard."""
+
+from __future__ import annotations
+
+
+def plans(root: str) -> str:
+    """The names of the shard's plans: ZSET, in the order of the alphabet."""
+    return f"{root}plans"
+
+
+def plan(root: str, name: str) -> str:
+    """A plan's record: HASH, see lua/lib/plan.lua."""
+    return f"{root}plan:{name}"
+
+
+def plan_deltas(root: str, name: str) -> str:
+    """A plan's edits since its snapshot: STREAM, replaced by each trim."""
+    return f"{root}plan-deltas:{name}"
+
+
+def plan_snapshot(root: str, snapshot_id: str) -> str:
+    """A snapshot of a plan: HASH of chunks; expires until its trim is finished."""
+    return f"{root}plan-snapshot:{snapshot_id}"
+
+
+def plan_conflicts(root: str, name: str) -> str:
+    """A plan's newest conflicts: LIST of JSON, capped."""
+    return f"{root}plan-conflicts:{name}"
+
+
+def plan_conflict_ids(root: str, name: str) -> str:
+    """The conflicts that were reported since the last trim: SET, capped."""
+    return f"{root}plan-conflict-ids:{name}"
+
+
+def plan_old_conflict_ids(root: str, name: str) -> str:
+    """The conflicts that were reported in the generation before: SET."""
+    return f"{root}plan-old-conflict-ids:{name}"
+
+
+def plan_deleted(root: str, plan_id: str) -> str:
+    """Marks a plan as deleted, so that no replica restores it: STRING, expires."""
+    return f"{root}plan-deleted:{plan_id}"
