@@ -32,7 +32,7 @@ from benchmarks.coordination import (
     verdicts,
 )
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.state import claims, clocks
+from benchmarks.state import claims, clocks, memory_quality
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {
@@ -54,6 +54,7 @@ STEPS: dict[str, Step] = {
     "flows": flows.flows,
     "fairness": fairness.fairness,
     "limits": limits.limits,
+    "memory-quality": lambda server: memory_quality.memory_quality(server.url),
     "routing": routing.routing,
     "time-to-agent": time_to_agent.time_to_agent,
     "agents": agents.agents,
@@ -74,6 +75,7 @@ ONCE = (
     "gossip-false-deaths",
     "elections",
     "verdicts",
+    "memory-quality",
     "consensus",
     "overhead",
     "thousand-agents",

@@ -1,23 +1,83 @@
-"""Orders the candidates of a search."""
+"""Orders the candidates of a search, whichever stores they come from.
+
+The scores of two full-text indexes cannot be compared, so all candidates are scored again, by
+trigrams of characters (McNamee and Mayfield, 2004). That order and the one by meaning are joined by
+reciprocal rank fusion (Cormack, Clarke and Buettcher, 2009). The constants were chosen on the
+tuning half of the labelled questions.
+"""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import pairwise
+from math import log
 from typing import Final
 
 from coordq.engine.memory.rows import MemoryRow
+from coordq.engine.memory.terms import indexed_terms, query_terms
+from coordq.similarity.tokenizer import STOP_WORDS
 
 ScoredRows = Sequence[tuple[MemoryRow, float]]
-FUSION_K: Final = 10
+FUSION_K: Final = 2
+"""Added to each rank. It is small, so that the first of either list is among the first results."""
+LENGTH_WEIGHT: Final = 0.3
+"""How much a long text is marked down, like `b` of BM25."""
+RARITY_BASE: Final = 100
+TEXT_MAX: Final = 2000
+"""Characters of a text that are compared by trigrams. In the rest only whole terms count."""
+_WORD: Final = re.compile(r"[^\W_]+")
+
+
+def with_compounds(text: str) -> str:
+    """Adds neighbouring words as one, so that "config map" also finds "ConfigMap"."""
+    pairs = pairwise(_WORD.findall(text[:TEXT_MAX].casefold()))
+    joined = (one + two for one, two in pairs if one not in STOP_WORDS)
+    return " ".join((text, *(word for word in joined if word.isalpha())))
 
 
 def rank(text: str, by_words: ScoredRows, by_meaning: ScoredRows) -> list[MemoryRow]:
-    """Returns the newest version of each row, best first; for a blank text the newest first."""
+    """Returns the newest version of each row, best first; for a blank text the newest first.
+
+    Of rows that fit equally well the more important one is first, then the newer one.
+    """
     found = sorted((row for row, _ in (*by_words, *by_meaning)), key=lambda row: row.version)
     rows = {row.id: row for row in found}
-    fused: dict[str, float] = defaultdict(float)
-    for scored in (by_words, by_meaning) if text.strip() else ():
-        for place, (row, _) in enumerate(sorted(scored, key=lambda hit: -hit[1])):
-            fused[row.id] += 1 / (FUSION_K + place)
-    return sorted(rows.values(), key=lambda row: (-fused[row.id], -row.version))
+    newest_first = sorted(rows.values(), key=lambda row: -row.version)
+    if not text.strip():
+        return newest_first
+    fused = dict.fromkeys(rows, 0.0)
+    for scores in (
+        _word_scores(query_terms(text), {row.id: rows[row.id] for row, _ in by_words}),
+        {row.id: similarity for row, similarity in by_meaning},
+    ):
+        places: dict[float, int] = {}
+        for place, row_id in enumerate(sorted(scores, key=scores.__getitem__, reverse=True), 1):
+            fused[row_id] += 1 / (FUSION_K + places.setdefault(scores[row_id], place))
+    return sorted(newest_first, key=lambda row: (-fused[row.id], -row.importance))
+
+
+def _word_scores(terms: Sequence[str], rows: Mapping[str, MemoryRow]) -> dict[str, float]:
+    """Each term adds its trigrams that a row has, weighted by how few candidates have them."""
+    texts = {row_id: _compared_text(row, terms) for row_id, row in rows.items()}
+    scores = dict.fromkeys(rows, 0.0)
+    for term in terms:
+        for at in range(len(term)):
+            trigram = f" {term} "[at : at + 3]
+            holders = [row_id for row_id, text in texts.items() if trigram in text]
+            weight = log(1 + RARITY_BASE / max(1, len(holders))) / len(term)
+            for row_id in holders:
+                scores[row_id] += weight
+    mean = sum(map(len, texts.values())) / max(1, len(texts))
+    return {
+        row_id: score / (1 + LENGTH_WEIGHT * (min(len(texts[row_id]) / mean, 3) - 1))
+        for row_id, score in scores.items()
+    }
+
+
+def _compared_text(row: MemoryRow, terms: Sequence[str]) -> str:
+    if len(row.text) > TEXT_MAX:
+        whole = row.text.casefold()
+        row = replace(row, text=" ".join((whole[:TEXT_MAX], *filter(whole.__contains__, terms))))
+    return f" {indexed_terms(row)} "
