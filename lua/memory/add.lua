@@ -32,7 +32,10 @@ local root, nonce, id, body, old_id = memory.root, ARGV[1], ARGV[2], ARGV[3], AR
 local key, ttl_ms = root .. 'entry:' .. id, tonumber(ARGV[9])
 local state, stored = memory.live(id), memory.row(id)[3]
 
-local function total_bytes() return tonumber(redis.call('HGET', root .. 'totals', 'bytes') or 0) or 0 end
+local function total_bytes()
+  local total = tonumber(redis.call('HGET', root .. 'totals', 'bytes') or 0) or 0
+  return total < 2 ^ 40 and total or 0 -- a damaged counter must not stop all adds
+end
 
 local function reply(new)
   local warm = redis.call('ZCARD', root .. 'warm')
