@@ -76,6 +76,9 @@ class TaskOptions:
     never."""
     total_timeout: Seconds = 0
     """From enqueueing to the end, all attempts included; 0: none."""
+    estimate: Seconds = 0
+    """How long a run is expected to take; 0: unknown. It limits nothing. Forecasts use it until a
+    task of this name has succeeded in a flow or plan."""
     result_ttl: Seconds = RESULT_TTL_S
     """How long the record is kept after success or cancellation."""
     role: str = ""
@@ -201,6 +204,7 @@ def _check_times(options: TaskOptions) -> None:
         "timeout",
         "expires",
         "total_timeout",
+        "estimate",
         "result_ttl",
         "on_full_timeout",
     ):
@@ -357,6 +361,7 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
         expires_ms=_ms(options.expires),
         total_timeout_ms=_ms(options.total_timeout),
         timeout_ms=_ms(options.timeout),
+        estimate_ms=_ms(options.estimate),
         backoff=options.backoff,
         unique=unique,
         unique_ms=_ms(_unique_duration(options)),

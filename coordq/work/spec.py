@@ -6,7 +6,7 @@
     x queue timeout, ms   d total timeout, ms       b backoff
     y timeout of a run, or of the wait of a step without a handler, ms
     u digest of the unique key                      U how long the unique key is held, ms
-    h headers, percent-encoded JSON
+    h headers, percent-encoded JSON                 g estimate of a run, ms
     c schedule@occurrence in ms; the occurrence is 0 for a run by hand
     T tenant              l limit[:key],...         C cost in units
     f flow                e edges, see lua/lib/edge_rules.lua
@@ -89,6 +89,8 @@ class TaskSpec:
     """What a step without a handler waits for: a, s:<signal> or t."""
     depends_on: tuple[str, ...] = ()
     """Ids of the tasks that it depends on, outside a flow."""
+    estimate_ms: int = 0
+    """How long a run is expected to take; 0: unknown."""
 
     @property
     def route(self) -> str:
@@ -123,6 +125,7 @@ def write_spec(spec: TaskSpec) -> str:
         "x": str(spec.expires_ms or ""),
         "d": str(spec.total_timeout_ms or ""),
         "y": str(spec.timeout_ms or ""),
+        "g": str(spec.estimate_ms or ""),
         "b": spec.backoff.encode() if spec.backoff else "",
         "u": spec.unique,
         "U": str(spec.unique_ms or ""),
@@ -165,6 +168,7 @@ def _parse(line: bytes) -> TaskSpec:
         expires_ms=read_ms(options.get("x", 0)),
         total_timeout_ms=read_ms(options.get("d", 0)),
         timeout_ms=read_ms(options.get("y", 0)),
+        estimate_ms=read_ms(options.get("g", 0)),
         backoff=_backoff(options.get("b")),
         unique=options.get("u", ""),
         unique_ms=read_ms(options.get("U", 0)),

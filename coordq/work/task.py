@@ -167,6 +167,7 @@ class Task(JSONFields):
             **JSONFields.to_json(self),
             "role": self.spec.role or None,
             "capabilities": list(self.spec.capabilities),
+            "estimate_ms": self.spec.estimate_ms or None,
             "schedule": self.spec.schedule or None,
             "occurrence_ms": self.spec.occurrence_ms or None,
         }

@@ -46,6 +46,7 @@ _DURATIONS: Final = (
     "timeout",
     "expires",
     "total_timeout",
+    "estimate",
     "result_ttl",
     "wait",
 )

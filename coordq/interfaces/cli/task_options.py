@@ -20,6 +20,7 @@ execution_options = option_group(
     option("--timeout", "Time limit of one attempt.", type=DURATION),
     option("--expires", "Make it a dead letter if it has not started by then.", type=DURATION),
     option("--total-timeout", "Time limit from now for all attempts.", type=DURATION),
+    option("--estimate", "Expected time of one attempt, for forecasts.", type=DURATION),
     option("--result-ttl", "How long the result is kept. Default: 10m.", type=DURATION),
     option("--role NAME", "Only agents with this role may run it."),
     option("--capability NAME", "Only agents with this capability may run it.", multiple=True),

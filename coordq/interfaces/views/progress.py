@@ -108,6 +108,10 @@ def task_bars(tasks: Iterable[Task]) -> list[Bar]:
         if progress and progress.remaining_s is None and not task.state.ended:
             left_s = progress.left_s((redis_now_ms() - task.since_ms) / 1000)
             text += "" if left_s is None else f", about {format_duration(left_s * 1000)} left"
+        elif not progress and task.state == "running":
+            left_ms = task.since_ms + task.spec.estimate_ms - redis_now_ms()
+            if task.spec.estimate_ms and left_ms > 0:
+                text += f", about {format_duration(left_ms)} left"
         fraction = progress.fraction if progress else None
         style = state_cell(task.state.value).style
         bars.append(Bar(f"{task.name} {task.id}", fraction, text, style=style))

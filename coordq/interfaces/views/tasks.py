@@ -96,6 +96,7 @@ def task_fields(task: Task) -> Fields:
         ("version", str(task.version)),
     ]
     optional = {
+        "estimate": format_duration(spec.estimate_ms) if spec.estimate_ms else "",
         "crashes": str(task.crashes) if task.crashes else "",
         "fence": str(task.fence) if task.fence else "",
         "worker": task.worker or "",

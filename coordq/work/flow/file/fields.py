@@ -14,7 +14,7 @@ from coordq.work.flow.file.text import refuse as refuse_file
 from coordq.work.flow.flow_base import as_list
 from coordq.work.options import NAMES
 
-DURATIONS: Final = ("delay", "timeout", "expires", "total_timeout", "result_ttl")
+DURATIONS: Final = ("delay", "timeout", "expires", "total_timeout", "estimate", "result_ttl")
 """Options whose values are durations."""
 _TEXT_OPTIONS: Final = ("queue", "role", "capabilities", "headers", "limits", "tenant")
 

@@ -128,7 +128,7 @@ def compute_forecast(
 
     durations_ms: mean durations in ms by task name. since_ms: when each task entered its state, by
     id.
-    given_ms: durations that are known exactly, such as those of timers, by key.
+    given_ms: durations of single steps, such as their estimates, by key.
     """
     return _Forecaster(graph, durations_ms, now_ms, since_ms or {}, given_ms or {}).forecast()
 

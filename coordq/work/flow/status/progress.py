@@ -55,8 +55,16 @@ class FlowProgress(JSONFields):
 
     @property
     def left_s(self) -> float | None:
-        """Seconds until the flow ends at its present speed; None if that is unknown."""
-        if self.flow.ended or self.tasks_per_s is None or self.forecast.waits_for:
+        """Seconds until the flow ends at its present speed; None if that is unknown.
+
+        While steps with an `estimate` are left, it is the length of the critical path.
+        """
+        forecast = self.forecast
+        if self.flow.ended or forecast.waits_for:
+            return None
+        if forecast.finish_ms and any(one.estimate_ms and not one.ended for one in self.flow.steps):
+            return sum(forecast.timings[key].duration_ms for key in forecast.path) / 1000
+        if self.tasks_per_s is None:
             return None
         return self.flow.left / self.tasks_per_s
 
@@ -79,7 +87,14 @@ def compute_progress(
     durations_ms: mean durations in ms by task name. progress: what active tasks reported, by id.
     """
     since_ms = {step.id: float(step.since_ms) for step in view.steps if step.since_ms}
-    forecast = compute_forecast(graph_of_view(view), durations_ms, now_ms=now_ms, since_ms=since_ms)
+    estimates_ms = {
+        step.key: step.estimate_ms
+        for step in view.steps
+        if step.estimate_ms and step.name not in durations_ms
+    }
+    forecast = compute_forecast(
+        graph_of_view(view), durations_ms, now_ms=now_ms, since_ms=since_ms, given_ms=estimates_ms
+    )
     states = {step.key: view.effective_step(step).state for step in view.steps}
     busy = tuple(
         _active_task(step, progress.get(step.id), forecast, now_ms)
@@ -104,6 +119,7 @@ def _active_task(
         return ActiveTask(step)
     left_s = progress.left_s((now_ms - step.since_ms) / 1000) if progress else None
     timing = forecast.timings.get(step.key)
-    if left_s is None and timing is not None and step.name not in forecast.estimated:
+    is_known = step.estimate_ms or step.name not in forecast.estimated
+    if left_s is None and timing is not None and is_known:
         left_s = timing.duration_ms / 1000
     return ActiveTask(step, progress, left_s)

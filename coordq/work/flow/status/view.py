@@ -69,6 +69,8 @@ class StepView(JSONFields):
     """Whether it is a callback or was spawned by one, and so has no part in the flow's outcome."""
     callback_on: str = ""
     """For a callback itself: success or failure."""
+    estimate_ms: int = 0
+    """Its option `estimate`; 0: none."""
 
     @property
     def ended(self) -> bool:
@@ -269,6 +271,7 @@ def read_step(row: list[str], life: bytes, spec: bytes, outcome: bytes | None) -
             result=value if state is TaskState.SUCCEEDED else None,
             error=check_shape(value, (None, dict)) if state is not TaskState.SUCCEEDED else None,
             fallback=_spec_option(spec, b" k="),
+            estimate_ms=read_ms(_spec_option(spec, b" g=") or 0),
             is_callback=b" E=" in spec,
             callback_on={"s": "success", "f": "failure"}.get(_spec_option(spec, b" E=") or "", ""),
         )
