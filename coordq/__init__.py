@@ -76,6 +76,8 @@ if TYPE_CHECKING:
     from coordq.state.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.state.memory.records import ExpertVote as ExpertVote
     from coordq.state.plans.calls import PlanInfo as PlanInfo
+    from coordq.state.plans.plan_progress import PlanMilestone as PlanMilestone
+    from coordq.state.plans.plan_progress import PlanProgress as PlanProgress
     from coordq.work.flow.flow import Flow as Flow
     from coordq.work.flow.step import Step as Step
     from coordq.work.flow.synthesis import AgentAnswer as AgentAnswer
@@ -138,6 +140,8 @@ _MODULE_OF = {
     "TaskOptions": "coordq.work.options",
     "Plan": "coordq.client.sync_api.state.plan",
     "PlanInfo": "coordq.state.plans.calls",
+    "PlanMilestone": "coordq.state.plans.plan_progress",
+    "PlanProgress": "coordq.state.plans.plan_progress",
     "PublishResult": "coordq.client.operations.publish",
     "Quorum": "coordq.work.verdicts.quorum",
     "Verdict": "coordq.work.verdicts.verdict",

@@ -459,7 +459,7 @@ def waiting(root: str) -> str:
 
 
 def task_durations(root: str) -> str:
-    """Durations of tasks in flows, by task name: HASH of <name>:n and <name>:ms."""
+    """Durations of tasks in flows and plans, by task name: HASH of <name>:n and <name>:ms."""
     return f"{root}task-durations"
 
 

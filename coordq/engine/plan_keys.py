@@ -41,3 +41,18 @@ def plan_old_conflict_ids(root: str, name: str) -> str:
 def plan_deleted(root: str, plan_id: str) -> str:
     """Marks a plan as deleted, so that no replica restores it: STRING, expires."""
     return f"{root}plan-deleted:{plan_id}"
+
+
+def plan_runs(root: str, name: str) -> str:
+    """The tasks and flows of a plan's items, with their outcomes: HASH, lua/lib/plan_runs.lua."""
+    return f"{root}plan-runs:{name}"
+
+
+def plan_starts(root: str, name: str) -> str:
+    """The started items of a plan, in that order: ZSET."""
+    return f"{root}plan-starts:{name}"
+
+
+def plan_turn(root: str, name: str) -> str:
+    """Says that a replica has just followed the runs of a plan: STRING, expires."""
+    return f"{root}plan-turn:{name}"

@@ -15,6 +15,7 @@
     w what it waits for, having no handler: a (approval), s:<signal>, t (time)
     E it is a callback, see lua/lib/propagate_completion.lua
     O its number among steps that wait for one signal after each other; only scripts read it
+    P the plan that started it for an item; only scripts read it
     B ids of the tasks that it depends on, without a flow; at most DEPENDS_ON_MAX
 """
 

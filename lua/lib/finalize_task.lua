@@ -32,6 +32,17 @@ local function update_schedule_run(task, name, state)
   if times > 0 then redis.pcall('HSET', key, 'runs', updated) end
 end
 
+-- Keeps "<state> <worker>" for the plan that started a task or flow, since records expire; see lib/plan_runs.
+-- task: one that is just ending. The time of a successful run is history for forecasts.
+local function store_plan_outcome(plan, id, state, task)
+  local key = plan and KEYS[1] .. 'plan-runs:' .. plan
+  if not key or redis.pcall('HEXISTS', key, id) ~= 1 then return end
+  redis.pcall('HSET', key, id, state .. ' ' .. (task and task.worker or '-'))
+  if not task or state ~= 's' or task.state ~= 'r' then return end
+  redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':n', 1)
+  redis.pcall('HINCRBY', KEYS[1] .. 'task-durations', task.name .. ':ms', string.format('%.0f', now - task.since))
+end
+
 local function clean_up_options(task)
   local unique = option(task, 'u')
   if unique and not option(task, 'U') then
@@ -90,6 +101,7 @@ local function end_task(task, state, outcome, detail)
   elseif not plain and string.find(task.flags, 'm', 1, true) and not string.find(task.flags, 'y', 1, true) then
     ended_tasks[#ended_tasks + 1] = { id = task.id, ended_again = true }
   end
+  if not plain then store_plan_outcome(option(task, 'P'), task.id, state, task) end
   task.state, task.version, task.since = state, task.version + 1, now
   if state == 's' and has_checkpoint(task) then delete_checkpoint(task) end
   local text = format_record(task, outcome)

@@ -208,6 +208,7 @@ local function make_flows()
   local function write_end(flow, facts, state)
     local key = KEYS[1] .. 'flow:' .. flow
     redis.call('HSET', key, 'state', state, 'ended', now)
+    store_plan_outcome(redis.call('HGET', key, 'plan'), flow, string.sub(state, 1, 1))
     redis.call('ZREM', KEYS[1] .. 'flows:open', flow)
     redis.call('ZADD', KEYS[1] .. 'flows:ended', now + 1000 * (tonumber(facts[6] or 0) or 0), flow)
     for mailbox in string.gmatch(facts[5] or '', '[^,]+') do

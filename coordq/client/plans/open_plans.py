@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 
 from coordq.client.operations.run_operation import run_operation_async
 from coordq.client.plans import operations
@@ -49,6 +50,8 @@ class OpenPlans:
         replicator = Replicator(engine, ReplicaSync(engine.namespace, stored, me, options))
         self._open.add(replicator)
         await replicator.start()
+        with suppress(CoordqError):  # the background work tries again, and logs why it fails
+            await replicator.follower.follow()
         return replicator
 
     async def close_plan(self, replicator: Replicator) -> None:

@@ -19,7 +19,9 @@ from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.client.operations.operation import BLOCK_S, Operation
 from coordq.client.operations.run_operation import run_operation_async
+from coordq.client.plans.item_runs import ItemRuns
 from coordq.client.plans.replica_sync import ReplicaSync
+from coordq.client.plans.run_follower import RunFollower
 from coordq.engine import keys, plan_keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import ClientClosed, CoordqError, RedisFull, RedisUnreachable
@@ -56,6 +58,9 @@ class Replicator:
         self._is_wake_pending = False
         self._buffers: weakref.WeakSet[ChangeBuffer] = weakref.WeakSet()
         self._compared, self._compare_after = "", 0.0
+        self._followed: ChangeBuffer | None = None
+        runs = ItemRuns(engine.namespace, engine.shards, self.name, steps.cursor.shard)
+        self.follower = RunFollower(self, runs)
         self.replica.on_edit = self._on_edit
         _replicators.add(self)
 
@@ -82,6 +87,12 @@ class Replicator:
             self._fill_buffers()
             self._buffers.add(buffer := ChangeBuffer())
         return buffer
+
+    def recent_changes(self) -> list[PlanChange] | None:
+        """Returns the changes since the follower's last call; None if they are not known."""
+        with self.replica.lock:
+            old, self._followed = self._followed, self.new_buffer()
+            return list(old.changes) if old and len(old.changes) < WATCHED_MAX else None
 
     def _fill_buffers(self) -> None:
         with self.replica.lock:
@@ -110,11 +121,16 @@ class Replicator:
             self._edited.set()
             self._tasks.keep_running(lambda: self._repeat(self._send_when_edited))
             self._tasks.keep_running(lambda: self._repeat(self._receive_when_written))
+            self._tasks.keep_running(lambda: self._repeat(self.follower.follow_in_turn))
 
     async def stop(self) -> None:
         """Ends the background work; edits stay local."""
         self.is_online = False
         await self._tasks.close()
+
+    async def catch_up(self) -> None:
+        """Receives the edits that Redis has, and sends nothing."""
+        await self._step(self.steps.receive)
 
     async def sync(self) -> None:
         """Returns when Redis has all edits made so far, and the replica all that Redis had."""

@@ -27,11 +27,13 @@ if TYPE_CHECKING:
 class FlowHandle:
     """A flow that was started."""
 
-    __slots__ = ("_flows", "id")
+    __slots__ = ("_flows", "created", "id")
 
-    def __init__(self, flows: FlowsAPI, flow_id: str) -> None:
+    def __init__(self, flows: FlowsAPI, flow_id: str, *, created: bool = True) -> None:
         self._flows = flows
         self.id = flow_id
+        self.created = created
+        """False when `plan.start` found that its item had this flow already."""
 
     def result(self, timeout: float | None = None) -> Any:
         """Waits for the end, up to `timeout` seconds (None: without limit). Returns results by key.

@@ -78,6 +78,7 @@ SECTIONS: Final[Sections] = {
         "breaker": CommandSpec("agents.breaker", "Show and control circuit breakers."),
     },
     "Coordination between agents": {
+        "plan": CommandSpec("state.plan", "Show and edit shared plans, and start their items."),
         "consensus": CommandSpec(
             "coordination.consensus",
             "Run voters, and use the keys, logs and leaders of a consensus store.",

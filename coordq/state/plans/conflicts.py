@@ -102,6 +102,8 @@ class LostWrites:
         kept_by = lost.write.value["kept_by"] if lost is kept else kept.by
         if (same and lost is not kept) or both_from_tasks(lost.by, kept_by):
             return
+        if kept.write.removes_item and lost.by.startswith("task:"):
+            return  # nobody has lost anything but a copy of the state of a task
         key = _key(lost)
         if key not in self._pairs:
             self._new.append(key)

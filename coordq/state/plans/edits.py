@@ -112,6 +112,10 @@ FIELD_RULES: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
     "capabilities": (lambda value: has_shape(value, [str]), "a list of names"),
     "task": (lambda _: True, "JSON"),
     "flow": (lambda _: True, "JSON"),
+    "args": (lambda value: isinstance(value, dict), "a dict of arguments"),
+    "options": (lambda value: isinstance(value, dict), "a dict of task options"),
+    "after": (lambda value: has_shape(value, [str]), "a list of items"),
+    "run": (_is_name, "the id of a task or flow"),
 }
 """The fields of an item that hold one value: the test for it, and how errors describe it."""
 

@@ -66,7 +66,17 @@ class PlanItem(StateHandle):
     role = _ItemField[str | None](None)
     capabilities = _ItemField[list[str]]([])
     task = _ItemField[Any](None)
+    """The name of the task that `plan.start` enqueues."""
     flow = _ItemField[Any](None)
+    """The flow that `plan.start` runs: the text of a flow file, or its data as a dict."""
+    args = _ItemField[dict[str, Any]]({})
+    """The arguments of its task."""
+    options = _ItemField[dict[str, Any]]({})
+    """More options of its task, as in a flow file: `{"queue": "ci", "timeout": "5m"}`."""
+    after = _ItemField[list[str]]([])
+    """The items that must be done before it starts."""
+    run = _ItemField[str | None](None)
+    """The id of the task or flow that it follows; `plan.start` sets it."""
 
     @property
     def id(self) -> str:
@@ -181,7 +191,7 @@ def _stored_value(item: str, field: str, value: Any) -> Any:
     if field == "estimate" and isinstance(value, str):
         seconds = parse_duration(value)
         return value if seconds is None else seconds
-    return _texts(item, field, value) if field == "capabilities" else value
+    return _texts(item, field, value) if field in {"capabilities", "after"} else value
 
 
 def _texts(item: str, field: str, value: object) -> list[str]:

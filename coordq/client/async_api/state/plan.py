@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator
 from datetime import timedelta
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from coordq.client import arguments
 from coordq.client.async_api import concurrency
 from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.async_api.state.plan_tasks import AsyncPlanTasks
 from coordq.client.plans import operations
 from coordq.client.plans.open_plans import OpenPlans
 from coordq.client.plans.replicator import ChangeBuffer, Replicator
@@ -16,10 +17,8 @@ from coordq.errors import ClientClosed
 from coordq.state.plans.plan_view import PlanView
 from coordq.state.plans.records import PlanChange, PlanConflict
 
-R = TypeVar("R")
 
-
-class AsyncPlan(PlanView, AsyncAPIBase):
+class AsyncPlan(AsyncPlanTasks):
     """A replica of a shared plan, which threads may share. Made by `client.plans.open`.
 
     Reads and edits are local and never wait for Redis. Edits are sent in the background; until
@@ -32,10 +31,6 @@ class AsyncPlan(PlanView, AsyncAPIBase):
         self._client, self._plans, self._replicator = client, plans, replicator
         self.replica = replicator.replica
         self.name, self.me = replicator.name, replicator.steps.me
-
-    async def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
-        self._replicator.check_open()
-        return await concurrency.result_of(self._plans.thread.submit(work))
 
     @property
     def unsent(self) -> int:

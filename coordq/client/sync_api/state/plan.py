@@ -4,9 +4,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from coordq.client import arguments
 from coordq.client.plans import operations
@@ -14,14 +14,13 @@ from coordq.client.plans.open_plans import OpenPlans
 from coordq.client.plans.replicator import ChangeBuffer, Replicator
 from coordq.client.sync_api import concurrency
 from coordq.client.sync_api.base import APIBase
+from coordq.client.sync_api.state.plan_tasks import PlanTasks
 from coordq.errors import ClientClosed
 from coordq.state.plans.plan_view import PlanView
 from coordq.state.plans.records import PlanChange, PlanConflict
 
-R = TypeVar("R")
 
-
-class Plan(PlanView, APIBase):
+class Plan(PlanTasks):
     """A replica of a shared plan, which threads may share. Made by `client.plans.open`.
 
     Reads and edits are local and never wait for Redis. Edits are sent in the background; until
@@ -34,10 +33,6 @@ class Plan(PlanView, APIBase):
         self._client, self._plans, self._replicator = client, plans, replicator
         self.replica = replicator.replica
         self.name, self.me = replicator.name, replicator.steps.me
-
-    def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
-        self._replicator.check_open()
-        return concurrency.result_of(self._plans.thread.submit(work))
 
     @property
     def unsent(self) -> int:

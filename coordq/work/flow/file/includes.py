@@ -8,9 +8,9 @@ may read themselves.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from coordq.suggestions import did_you_mean
 from coordq.work.flow.file.fields import FieldReader
@@ -29,12 +29,15 @@ SUFFIXES: Final = (".yaml", ".yml", ".json")
 class IncludeScope:
     """The folder from which one flow may include files, and the files that it has read."""
 
-    root: Path
+    root: Path | None
+    """None: the flow does not come from a file."""
     chain: tuple[Path, ...]
     """The files that are being read, each included by the one before it."""
     opened: list[Path]
     """All files of the flow so far. Every scope of one flow shares this list."""
     budget: SizeBudget
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """Task options for all steps, unless the flow has its own."""
 
     @classmethod
     def of(cls, path: Path) -> IncludeScope:
@@ -44,6 +47,8 @@ class IncludeScope:
 
     def include(self, reader: FieldReader, place: str, name: str) -> tuple[Path, IncludeScope]:
         """The path of a file that another one includes, and its scope. Raises InvalidFlow."""
+        if self.root is None:
+            reader.refuse(place, f"only a file can include {name}: write its tasks here")
         path = reader.path.parent / name
         resolved = path.resolve()
         if not resolved.is_relative_to(self.root):

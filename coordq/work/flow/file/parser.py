@@ -87,6 +87,19 @@ def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = Non
     )
 
 
+def parse_standalone(
+    content: str | dict[str, Any], source: str, options: Mapping[str, Any] | None = None
+) -> Flow:
+    """Build a flow from the text or the data of a flow file. Raises InvalidInput.
+
+    Others may have written it, so it can include no files.
+    source: its name in errors. options: for its steps, unless it has its own.
+    """
+    path, scope = Path(source), IncludeScope(None, (), [], SizeBudget(), options or {})
+    data = _load(content, path, {}, budget=scope.budget) if isinstance(content, str) else content
+    return _FlowFileParser(path, scope).parse(data)
+
+
 def _load(
     text: str,
     path: Path,
@@ -157,7 +170,7 @@ class _FlowFileParser(FieldReader):
             description=data.get("description", ""),
             labels=self.mapping("labels", data.get("labels", {})),
             **ttl,
-            **options,
+            **{**self.scope.options, **options},
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:

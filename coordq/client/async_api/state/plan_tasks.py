@@ -1,0 +1,194 @@
+"""What joins an open plan with tasks: starting items, progress and milestones."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from coordq import clock
+from coordq.client.async_api import concurrency
+from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.async_api.flows import AsyncFlowHandle
+from coordq.client.async_api.tasks import AsyncTaskHandle
+from coordq.client.plans.open_plans import OpenPlans
+from coordq.client.plans.replicator import Replicator
+from coordq.errors import (
+    Conflict,
+    InvalidOption,
+    InvalidPlanEdit,
+    InvalidTime,
+    NotFound,
+    ReadOnly,
+    RedisFull,
+    UnrecognizedData,
+)
+from coordq.names import check_name
+from coordq.state.plans.item_run import ENDED_STATUSES, ItemRun
+from coordq.state.plans.plan_item import PlanItem
+from coordq.state.plans.plan_progress import (
+    MILESTONES_MAP,
+    PlanMilestone,
+    PlanProgress,
+    compute_plan_progress,
+)
+from coordq.state.plans.plan_view import PlanView
+from coordq.work.enqueue import EnqueueResult, check_replicated
+from coordq.work.options import to_unix_ms
+
+if TYPE_CHECKING:
+    from coordq.work.flow.flow import Flow
+
+R = TypeVar("R")
+
+
+class AsyncPlanTasks(PlanView, AsyncAPIBase):
+    """The methods of a plan that involve tasks and flows."""
+
+    _client: Any
+    _plans: OpenPlans
+    _replicator: Replicator
+
+    async def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
+        self._replicator.check_open()
+        return await concurrency.result_of(self._plans.thread.submit(work))
+
+    async def start(
+        self,
+        item: str | PlanItem,
+        /,
+        *,
+        flow: Flow | None = None,
+        again: bool = False,
+        **options: Any,
+    ) -> AsyncTaskHandle[Any] | AsyncFlowHandle:
+        """Syncs, and starts the task or flow of an item: once, whoever asks and however often.
+
+        The task gets the item's args, options, role, capabilities, priority and estimate; for the
+        steps of its flow, all but args and estimate are defaults. The item then follows its run,
+        see `refresh`. If it has a run already, that is returned, with `created` False.
+
+        flow: runs in place of what the item carries, with its own options.
+        again: replaces a run that has ended.
+        options: of coordq.TaskOptions, except id, unique, quorum and on_full="shed".
+
+        Raises ItemNotFound, Conflict while an item in its `after` is not done, and the errors of
+        `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is safe to repeat.
+        """
+        from coordq.client.plans.item_work import start_item
+
+        if type(again) is not bool:
+            raise InvalidOption(f"again={again!r} must be True or False.", option="again")
+        await self._call(self._replicator.sync)
+        fields = self[item.id if isinstance(item, PlanItem) else item].to_dict()
+        name = fields["id"]
+        run = (await self._follow([name, *fields["after"]])).get(name)
+        if run and not (again and run.status in ENDED_STATUSES):
+            return self._handle(run, EnqueueResult(run.id, created=False))
+        self._check_done(name, fields["after"])
+        runs = self._replicator.follower.runs
+        result = await self._run(start_item(runs, fields, flow, options, run.id if run else ""))
+        if (run := (await self._follow([name])).get(name)) is None:
+            raise UnrecognizedData(
+                f"The run of item {name!r} is damaged, or was just detached. Forget it with "
+                f"`coordq plan detach {runs.plan} {name}`.",
+                id=result.id,
+            )
+        check_replicated([result])
+        return self._handle(run, result)
+
+    def _check_done(self, name: str, after: list[str]) -> None:
+        if waiting := [one for one in after if one not in self or self[one].status != "done"]:
+            raise Conflict(
+                f"Item {name!r} comes after {', '.join(waiting):.200}: start it when that is done, "
+                "or change its `after`.",
+                item=name,
+                after=waiting,
+            )
+
+    def _handle(
+        self, run: ItemRun, result: EnqueueResult
+    ) -> AsyncTaskHandle[Any] | AsyncFlowHandle:
+        if run.is_flow:
+            return AsyncFlowHandle(self._client.flows, result.id, created=result.created)
+        return AsyncTaskHandle(self._client.tasks, result)
+
+    async def _follow(self, items: list[str] | None = None) -> dict[str, ItemRun]:
+        await self._call(self._replicator.catch_up)
+        runs = await self._call(lambda: self._replicator.follower.follow(items))
+        if self._replicator.replica.unsent:
+            with suppress(ReadOnly, RedisFull):  # any replica can make these edits later
+                await self._call(self._replicator.sync)
+        return runs
+
+    async def refresh(self) -> None:
+        """Catches up, and gives each started item the status, progress and assignee of its run.
+
+        This also happens when a plan is opened, and every second while any replica is open. The
+        status is queued, running, blocked, done, failed or cancelled; progress moves in steps of 5.
+        Edits by hand to what the run decides are set back, until `detach`. Raises RedisUnreachable.
+        """
+        await self._follow()
+
+    async def detach(self, item: str | PlanItem) -> bool:
+        """Lets an item no longer follow its run, which goes on. Returns whether it had one.
+
+        Unless it has ended, its status is todo again.
+        Raises InvalidName, ReadOnly, RedisUnreachable.
+        """
+        name = check_name("item", item.id if isinstance(item, PlanItem) else item)
+        await self._follow([name])
+        had_run = await self._run(self._replicator.follower.runs.detach(name))
+        await self._follow([name])
+        return had_run
+
+    def set_milestone(
+        self, name: str, /, *, needs: Iterable[str | PlanItem], by: datetime | float | None = None
+    ) -> None:
+        """Adds or replaces a milestone, as a local edit. It is reached when `needs` are done.
+
+        by: its target date, an aware datetime or seconds since 1970.
+        Raises InvalidPlanEdit, InvalidTime, ItemNotFound.
+        """
+        if not isinstance(name, str) or not name.strip():
+            raise InvalidPlanEdit(f"Milestone {name!r:.60}: give it a name.")
+        listed = needs if isinstance(needs, Iterable) and not isinstance(needs, str) else ()
+        ids = {self[one.id if isinstance(one, PlanItem) else one].id for one in listed}
+        if not ids:
+            raise InvalidPlanEdit(f"Milestone {name!r}, needs={needs!r:.60}: give a list of items.")
+        try:
+            by_ms = 0 if by is None else to_unix_ms(by)
+        except InvalidTime as error:
+            raise InvalidTime(error.message.replace("at=", "by=", 1), option="by") from None
+        self.map(MILESTONES_MAP)[name] = {"needs": sorted(ids), "by": by_ms}
+
+    def remove_milestone(self, name: str) -> None:
+        """Removes a milestone, as a local edit. Raises NotFound."""
+        if self.map(MILESTONES_MAP).pop(name, None) is None:
+            raise NotFound(
+                f"There is no milestone {name!r:.60}: `milestones` lists them.", name=name
+            )
+
+    async def milestones(self) -> tuple[PlanMilestone, ...]:
+        """Returns the milestones of `progress`: done, expected, at risk and why."""
+        return (await self.progress()).milestones
+
+    async def progress(self) -> PlanProgress:
+        """Refreshes, and returns how far the plan is, its expected end, and its milestones.
+
+        An item takes as long as its task reports, else as tasks of that name took, else as its
+        estimate says. Items run in parallel, except along `after`. Raises RedisUnreachable; after
+        `go_offline` it answers from the items alone.
+        """
+        from coordq.client.plans.item_forecast import outlook_of, read_outlooks
+
+        if self._replicator.is_online:
+            runs, where = await self._follow(), self._replicator.follower.runs
+            items = await self._run(
+                read_outlooks(where, self.to_dict(), runs, clock.redis_now_ms())
+            )
+        else:
+            items = {key: outlook_of(item, {}) for key, item in self.to_dict().items()}
+        declared = self.map(MILESTONES_MAP).to_dict()
+        return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())
