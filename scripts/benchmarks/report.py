@@ -86,6 +86,24 @@ GOALS: Mapping[str, tuple[str, float]] = {
         for fault in ("lying", "silent")
         for form in ("equal", "judge")
     },
+    "plans: edit until another process has it, p95, ms": ("<=", 50),
+    "plans, 64 replicas, 600 edits at once: last edit to one state, s": ("<=", 1),
+    "plans, 64 replicas, 600 edits at once: hashes": ("<=", 1),
+    **{
+        f"plans, {items} items: one-field edit, {unit}": ("<=", goal)
+        for items in ("100", "10,000")
+        for unit, goal in {"bytes": 200, "% of the full state": 10}.items()
+    },
+    "plans, 10,000 items: open, ms": ("<=", 100),
+    **{
+        f"plans, 1,000,000 edits: {what}, peak, second : first half": ("<=", 1.2)
+        for what in ("stream", "snapshot", "stored conflicts", "process")
+    },
+    "plans, 30,000 edits: stored conflicts, peak, MB": ("<=", 1),
+    "plans, 1,000,000 edits: stored conflicts, peak, MB": ("<=", 1),
+    "conflicts: second write until stored, p50, ms": ("<=", 10),
+    "conflicts: second write until stored, p95, ms": ("<=", 50),
+    "conflicts: second write until stored, p99, ms": ("<=", 100),
     "topology of 1,000, mesh: can_send, us": ("<=", 5),
     "topology of 1,000, groups: can_send, us": ("<=", 5),
     "gossip, 300 members: all know metadata, max, s": ("<=", 1),

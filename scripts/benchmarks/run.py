@@ -32,7 +32,7 @@ from benchmarks.coordination import (
     verdicts,
 )
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.state import claims, clocks, memory_quality
+from benchmarks.state import claims, clocks, memory_quality, plans
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {
@@ -63,6 +63,9 @@ STEPS: dict[str, Step] = {
     "bus": bus.bus,
     "listeners": listeners.listeners,
     "sessions": sessions.sessions,
+    "plans": plans.plans,
+    "plan-conflicts": plans.conflicts,
+    "plan-million": plans.million_edits,
     "elections": lambda _: elections.elections(),
     "consensus": lambda _: consensus.consensus(),
     "overhead": overhead.overhead,
@@ -73,6 +76,7 @@ ONCE = (
     "claims",
     "gossip",
     "gossip-false-deaths",
+    *("plans", "plan-conflicts", "plan-million"),
     "elections",
     "verdicts",
     "memory-quality",

@@ -1,0 +1,226 @@
+"""Measures shared plans and their conflicts, through the public client.
+
+An item has a title, status, assignee, progress and priority. Processes compare times on the
+machine's monotonic clock. The many replicas are spread over four processes.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from multiprocessing.connection import Connection
+from statistics import median, quantiles
+from typing import Any
+
+import coordq
+from benchmarks.redis_server import BenchmarkServer, pss_mb
+from coordq import clock
+from coordq.engine import keys, plan_keys
+
+Figures = dict[str, float]
+
+
+def plans(server: BenchmarkServer) -> Figures:
+    """Returns the figures of latency, convergence and size."""
+    server.flush()
+    figures = latency(server.url, 500) | convergence(server.url, 4, 16, 600)
+    return figures | sizes(server.url, 100) | sizes(server.url, 10_000)
+
+
+def conflicts(server: BenchmarkServer) -> Figures:
+    """Returns how soon conflicts are stored, and what they take over six generations."""
+    server.flush()
+    return conflict_latency(server.url, 300) | growth(server.url, 30_000)
+
+
+def million_edits(server: BenchmarkServer) -> Figures:
+    """Returns what grows over a million edits: nearly three hours at 100 a second."""
+    server.flush()
+    return growth(server.url, 1_000_000)
+
+
+def _fill(plan: coordq.Plan, items: int) -> None:
+    chance = random.Random(0)
+    for number in range(items):
+        title = " ".join(chance.randbytes(3).hex() for _ in range(3))
+        fields: dict[str, Any] = {"status": "queued", "progress": 1, "priority": "high"}
+        plan.add(f"t{number}", title=title, assignee=f"agent-{number % 10}", **fields)
+    plan.trim()
+
+
+def _percentiles(title: str, seconds: list[float]) -> Figures:
+    cuts = quantiles(seconds, n=100, method="inclusive")
+    return {f"{title}, p{share}, ms": 1000 * cuts[share - 1] for share in (50, 95, 99)}
+
+
+@contextmanager
+def _process(work: Callable[..., None], *args: object) -> Iterator[Connection]:
+    """Runs `work(pipe, *args)` in a new process until the block ends."""
+    ours, theirs = multiprocessing.Pipe()
+    process = multiprocessing.get_context("spawn").Process(target=work, args=(theirs, *args))
+    with ours:
+        with theirs:
+            process.start()
+        try:
+            yield ours
+        finally:
+            process.kill()
+            process.join()
+
+
+def _watch(pipe: Connection, url: str) -> None:
+    changes = coordq.connect(url).plans.open("latency", me="bob").watch(60)
+    pipe.send("ready")
+    for change in changes:
+        pipe.send(clock.monotonic() - change.value)
+
+
+def latency(url: str, edits: int) -> Figures:
+    """From before an edit until `watch` yields it in another process, at 100 edits a second."""
+    with coordq.connect(url) as client:
+        _fill(plan := client.plans.open("latency", me="ada"), 100)
+        with _process(_watch, url) as pipe:
+            pipe.recv()
+            seconds = []
+            for number in range(edits):
+                plan[f"t{number % 100}"].fields["sent"] = clock.monotonic()
+                time.sleep(0.01)
+                while pipe.poll():
+                    seconds.append(pipe.recv())
+            seconds += [pipe.recv() for _ in range(edits - len(seconds))]
+    return _percentiles("plans: edit until another process has it", seconds)
+
+
+def _edit_at_once(pipe: Connection, url: str, process: int, replicas: int, edits: int) -> None:
+    client, chance = coordq.connect(url), random.Random(process)
+    mine = [client.plans.open("many", me=f"agent-{process}-{n}") for n in range(replicas)]
+    pipe.send("ready")
+    pipe.recv()
+    for number in range(edits):
+        field = chance.choice(["status", "assignee"])
+        values: dict[str, Any] = {field: f"v{process}-{number}"}
+        mine[number % replicas][f"t{chance.randrange(100)}"].update(**values)
+    pipe.send(clock.monotonic())
+    while pipe.recv() == "unsent":
+        pipe.send(sum(plan.unsent for plan in mine))
+    for plan in mine:
+        plan.sync()
+    heard_all = clock.monotonic()
+    pipe.send(heard_all)
+    pipe.recv()
+    pipe.send({plan.digest() for plan in mine})
+
+
+def convergence(url: str, processes: int, each: int, edits: int) -> Figures:
+    """From the last edit until every replica has merged all; then their hashes are counted."""
+
+    def ask(question: str) -> list[Any]:
+        for pipe in pipes:
+            pipe.send(question)
+        return [pipe.recv() for pipe in pipes]
+
+    with coordq.connect(url) as client:
+        _fill(client.plans.open("many", me="ada"), 100)
+    with ExitStack() as stack:
+        pipes = [
+            stack.enter_context(_process(_edit_at_once, url, number, each, edits // processes))
+            for number in range(processes)
+        ]
+        for pipe in pipes:
+            pipe.recv()
+        last_edit = max(ask("edit"))
+        while any(ask("unsent")):
+            time.sleep(0.01)
+        seconds, digests = max(ask("sync")) - last_edit, set().union(*ask("digest"))
+    title = f"plans, {processes * each} replicas, {edits} edits at once"
+    return {f"{title}: last edit to one state, s": seconds, f"{title}: hashes": len(digests)}
+
+
+def sizes(url: str, items: int, history: int = 2500) -> Figures:
+    """The bytes of an edit, and the time to open and read one item: trimmed, and with a history."""
+    name, title = f"size-{items}", f"plans, {items:,} items"
+    with coordq.connect(url) as client:
+
+        def stored_bytes() -> int:
+            plan.sync()
+            return next(one.stored_bytes for one in client.plans.list() if one.name == name)
+
+        def open_ms() -> float:
+            began = clock.monotonic()
+            with client.plans.open(name, me="bob") as opened:
+                opened["t1"].to_dict()
+                return 1000 * (clock.monotonic() - began)
+
+        _fill(plan := client.plans.open(name, me="ada"), items)
+        full = stored_bytes()
+        plan["t1"].update(status="done")
+        delta = stored_bytes() - full
+        figures = {
+            f"{title}: one-field edit, bytes": delta,
+            f"{title}: one-field edit, % of the full state": 100 * delta / full,
+            f"{title}: open, ms": median(open_ms() for _ in range(5)),
+        }
+        for number in range(history):
+            plan[f"t{number % items}"].update(assignee=f"a{number}")
+            plan.sync()
+        plan.close()
+        later = median(open_ms() for _ in range(5))
+        return figures | {f"{title}: open, {history:,} deltas after a trim, ms": later}
+
+
+def conflict_latency(url: str, count: int) -> Figures:
+    """From before the second write until Redis has the conflict; two clients of one process."""
+    with coordq.connect(url) as first, coordq.connect(url) as second:
+        _fill(ada := first.plans.open("conflicts", me="ada"), 100)
+        bob, seconds = second.plans.open("conflicts", me="bob"), []
+        key = plan_keys.plan_conflicts(keys.root(first.namespace, 0), "conflicts")
+        for number in range(count):
+            before = first.engine.execute(0, "LLEN", key)
+            with bob.replica.lock:  # so bob cannot hear of the first write
+                ada[f"t{number % 100}"].update(assignee=f"a{number}")
+                began = clock.monotonic()
+                bob[f"t{number % 100}"].update(assignee=f"b{number}")
+            while first.engine.execute(0, "LLEN", key) == before:
+                if clock.monotonic() > began + 60:
+                    raise TimeoutError("a conflict was not found")
+                time.sleep(0.0005)
+            seconds.append(clock.monotonic() - began)
+            time.sleep(0.02)
+    return _percentiles("conflicts: second write until stored", seconds)
+
+
+def growth(url: str, edits: int) -> Figures:
+    """The peaks of memory while two replicas edit 100 items; a tenth of the edits conflict."""
+    with coordq.connect(url) as client:
+
+        def redis_mb(pattern: str) -> float:
+            ask = client.engine.execute
+            found = ask(0, "KEYS", keys.root(client.namespace, 0) + pattern)
+            return sum(ask(0, "MEMORY", "USAGE", key, "SAMPLES", 0) or 0 for key in found) / 1e6
+
+        _fill(ada := client.plans.open("growth", me="ada"), 100)
+        bob, samples = client.plans.open("growth", me="bob"), []
+        for turn in range(edits // 100):
+            with ada.replica.lock, bob.replica.lock:
+                for number in range(50):
+                    ada[f"t{number}"].update(assignee=f"a{turn}")
+                    bob[f"t{number + 40}"].update(assignee=f"b{turn}")
+            for plan in (ada, bob, ada):
+                plan.sync()
+            if turn % 7 == 0:
+                patterns = ("plan-deltas:growth", "plan-snapshot:*", "plan*conflict*:growth")
+                samples.append((*map(redis_mb, patterns), pss_mb(os.getpid())))
+        if ada.digest() != bob.digest():
+            raise AssertionError("the replicas differ")
+    figures, half = {}, len(samples) // 2
+    for column, what in enumerate(("stream", "snapshot", "stored conflicts", "process")):
+        values, title = [row[column] for row in samples], f"plans, {edits:,} edits: {what}"
+        figures[f"{title}, peak, MB"] = max(values)
+        figures[f"{title}, peak, second : first half"] = max(values[half:]) / (
+            max(values[:half]) or 1
+        )
+    return figures
