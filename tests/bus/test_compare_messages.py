@@ -97,7 +97,7 @@ def test_received_messages_are_compared_and_logged(
         got = []
         for sender, reader in ((ada, bob), (bob, cy), (cy, ada), (dee, ada), (None, ada)):
             client.bus.publish("t", 1, causal=sender)
-            delivery = next(iter(talk))
+            (delivery,) = talk.receive_many(1, 60)
             got.append(delivery.message)
             reader.saw(delivery.message)
 
