@@ -64,9 +64,10 @@ do
     redis.call('XADD', root .. 'changes', 'MAXLEN', '~', CHANGES_MAX, '*', id, memory.whole(now_us))
   end
 
-  -- Stores a state under a new version, and notifies the clients.
-  function memory.update(id, state)
-    state.version = math.max(now_us, state.version + 1)
+  -- Stores a state under a new version, and notifies the clients. Versions are times, which say what is newest.
+  -- So a change that no agent made is `minor`, and adds only 1.
+  function memory.update(id, state, minor)
+    state.version = math.max(minor and 0 or now_us, state.version + 1)
     memory.write(id, state)
     memory.changed(id)
   end
@@ -83,7 +84,7 @@ do
     if not (keep_body and state) then drop_body(id) end
     if not state then return memory.changed(id) end
     state.tier, state.bytes = 'cold', 0
-    memory.update(id, state)
+    memory.update(id, state, true)
   end
 
   -- Removes an entry from Redis. It leaves no tombstone.

@@ -13,9 +13,9 @@ Returns  1
 for at = 2, #ARGV, 2 do
   local id = ARGV[at]
   local key, state = memory.root .. 'entry:' .. id, memory.live(id)
-  if state and redis.pcall('HEXISTS', key, 'body') == 1 and redis.call('HGET', key, 'embedder') ~= ARGV[1] then
+  if state and redis.pcall('HEXISTS', key, 'body') == 1 then
     redis.call('HSET', key, 'embedder', ARGV[1], 'vector', ARGV[at + 1])
-    memory.update(id, state)
+    memory.update(id, state, true)
   end
 end
 return 1

@@ -185,6 +185,14 @@ def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url
     assert (memory.embed(), memory.using(embedder="lexical").embed()) == (0, 4)
 
 
+def test_a_vector_does_not_make_an_entry_newer(memory: MemoryAPI) -> None:
+    """Entries are embedded in any order."""
+    added = [memory.add(f"fact {number}").id for number in range(8)]
+    memory.using(embedder="lexical").embed()
+
+    assert [one.id for one in memory.search()] == added[::-1]
+
+
 def test_without_its_model_a_search_goes_by_words_and_says_so(
     memory: MemoryAPI, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

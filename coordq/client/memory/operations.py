@@ -17,18 +17,17 @@ from coordq.stored_data import read_each, read_int
 def forget(entry_id: str) -> Operation[tuple[bool, int]]:
     """Runs `calls.forget`; where Redis has a replica, waits for it. Raises NotReplicated."""
     call = calls.forget(entry_id)
-    result: tuple[bool, int]
     try:
-        result, confirmed = yield replicated(call, lambda *both: both)  # type: ignore[arg-type, return-value]
+        (found, version), confirmed = yield replicated(call, lambda *both: both)
     except (NotReplicated, InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
-        result, confirmed = (yield call), True
+        (found, version), confirmed = (yield call), True
     if not confirmed:
         raise NotReplicated(
             f"The memory entry {entry_id} is forgotten, but no replica has confirmed that, so a "
             "failover may bring it back. Check the replicas, and forget it again.",
             ids=[entry_id],
         )
-    return result
+    return found, version
 
 
 def count_by(fleet: str, namespace: str | None) -> Operation[dict[str, dict[str, int]]]:

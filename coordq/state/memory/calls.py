@@ -180,7 +180,7 @@ def use(
         return replace(by_id[entry_id], **read_state(state)) if state else by_id[entry_id]
 
     listed = [value for one in entries for value in (one.id, str(one.version), one.tier)]
-    args = (new_id() if count else "", limit, int(superseded), *listed)
+    args: tuple[str | int, ...] = (new_id() if count else "", limit, int(superseded), *listed)
     return Call("memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows))
 
 

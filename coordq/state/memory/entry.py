@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import unicodedata
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -10,7 +9,7 @@ from hashlib import blake2b
 from typing import Any, ClassVar, Final
 
 from coordq.errors import PayloadTooLarge
-from coordq.json_fields import JSONFields
+from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.state.memory import validation
 
@@ -135,6 +134,6 @@ def new_entry(
         tags=validation.check_tags(tags),
         scope=scope,
         namespace=namespace,
-        data=json.loads(data_json),
+        data=read_json(data_json),
         author=None if author is None else validation.check_text("author", author),
     )

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Final
 
 from coordq.errors import InvalidMemoryEntry
-from coordq.json_fields import JSONFields, parse_object
+from coordq.json_fields import JSONFields, parse_object, read_json
 from coordq.number_validation import is_number, is_whole
 from coordq.state.memory.entry import MemoryEntry
 from coordq.state.memory.validation import check_text, encode_data, one_or_many
@@ -138,7 +138,7 @@ def trace_fields(
         "success": success,
         "duration_ms": duration_ms,
     }
-    result = json.loads(encode_data(data))["final_result"]
+    result = read_json(encode_data(data))["final_result"]
     summary = result if isinstance(result, str) else json.dumps(result, ensure_ascii=False)
     outcome = "succeeded" if success else "failed"
     noun = "iteration" if count == 1 else "iterations"

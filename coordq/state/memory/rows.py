@@ -47,7 +47,8 @@ def to_row(stored: StoredEntry) -> MemoryRow:
 def from_row(row: MemoryRow) -> StoredEntry:
     """The entry of a row. Raises ValueError if it is damaged."""
     record = check_shape(read_json(row.record), _RECORD)
-    fields = {name: record[name] for name in _RECORD} | {"tags": tuple(record["tags"])}
+    fields = {name: record[name] for name in _RECORD}
+    fields["tags"] = tuple(record["tags"])
     return StoredEntry(MemoryEntry(**fields), row.vector, row.embedder)
 
 
