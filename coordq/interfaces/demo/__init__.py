@@ -7,4 +7,8 @@ line says what happened to each task, according to the events in Redis. The exit
 every task has ended and none has two outcomes.
 
 `debate` lets five agents discuss a question in a session, and kills the process of one of them.
+
+`team` lets five agents with roles make two releases from shared plans. They run in one process,
+each with its own client and replica. A proxy cuts the connections of one. The first deploy fails;
+new agents avoid that in the second round, because a search of the memory returns the lesson.
 """

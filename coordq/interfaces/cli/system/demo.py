@@ -11,7 +11,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 
 
 @click.command("demo", cls=CLICommand)
-@click.argument("demo", type=click.Choice(["audit", "debate"]), default="audit")
+@click.argument("demo", type=click.Choice(["audit", "debate", "team"]), default="audit")
 @option(
     "--path",
     "Folder with Python files or texts. Default: Python's standard library.",
@@ -24,6 +24,7 @@ from coordq.interfaces.cli.global_options import GlobalOptions
 @option("--limit N", "Audit N files at most.", type=click.IntRange(min=1))
 @option("--question TEXT", "The question of the debate.")
 @option("--rounds", "Rounds of the debate.", type=click.IntRange(1, 20), default=3)
+@option("--memory/--no-memory", "Whether the team remembers its first round.", default=True)
 def demo_command(
     cli: GlobalOptions,
     *,
@@ -34,12 +35,15 @@ def demo_command(
     limit: int | None,
     question: str | None,
     rounds: int,
+    memory: bool,
 ) -> None:
     """Run a demo: a worker is killed, and no task is lost.
 
     `coordq demo audit` measures all Python files in a folder as one flow, and kills a child process
     of the worker. `coordq demo debate` lets five agents debate a question in a session; one of them
-    is killed, and another agent takes its place. Both use a private Redis unless --url is given.
+    is killed, and another agent takes its place. `coordq demo team` lets five agents work through
+    a shared plan while one is cut off, and avoid a remembered mistake in a second round; it needs
+    coordq[plans]. All use a private Redis unless --url is given.
     """
     if demo == "debate":
         from coordq.interfaces.demo.debate import QUESTION, run_debate
@@ -47,6 +51,10 @@ def demo_command(
         code = run_debate(
             question or QUESTION, corpus=path, rounds=rounds, kill=kill, json=cli.json, url=cli.url
         )
+    elif demo == "team":
+        from coordq.interfaces.demo.team import run_team
+
+        code = run_team(memory=memory, json=cli.json, url=cli.url)
     else:
         from coordq.interfaces.demo.run import run_demo
 
