@@ -37,7 +37,7 @@ class LostWrites:
     def all(self) -> list[PlanConflict]:
         """Those of the snapshot, then those since, oldest first."""
         self._check()
-        pairs = sorted(self._pairs.values(), key=lambda pair: (pair[0].position, pair[0].write[:2]))
+        pairs = sorted(self._pairs.values(), key=lambda pair: (pair[0].position, _key(pair[0])))
         return [*self._generation.base.conflicts, *(_conflict(*pair) for pair in pairs)]
 
     def latest(self) -> list[PlanConflict]:

@@ -6,7 +6,7 @@ Fields are last-writer-wins registers, labels an observed-remove set, counters s
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect, insort
 from copy import deepcopy
 from fractions import Fraction
 from operator import attrgetter
@@ -29,6 +29,7 @@ HISTORY_KEPT: Final = 20
 """The latest changes of an item that survive a trim, beside the last write of each field."""
 _OLD_VALUE_MAX: Final = 1024
 """Characters of JSON; a larger value that is no longer current does not survive a trim."""
+_POSITION: Final = attrgetter("position")
 IN_SNAPSHOT: Final = Position(-1, 0, 0)
 
 
@@ -50,7 +51,17 @@ class AppliedWrite(NamedTuple):
 class ItemState:
     """The values and the history of one item or shared value."""
 
-    __slots__ = ("_hash", "_removed", "counters", "history", "labels", "name", "registers", "text")
+    __slots__ = (
+        "_added",
+        "_hash",
+        "_removed",
+        "counters",
+        "history",
+        "labels",
+        "name",
+        "registers",
+        "text",
+    )
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -62,6 +73,7 @@ class ItemState:
         self.text = ""
         self.history: list[AppliedWrite] = []
         self._removed = IN_SNAPSHOT
+        self._added: Position | None = None
         self._hash: int | None = None
 
     @property
@@ -126,16 +138,21 @@ class ItemState:
     def apply(self, applied: AppliedWrite) -> None:
         """Applies a write whose predecessors have been applied."""
         self._hash = None
-        insort(self.history, applied, key=attrgetter("position"))
+        insort(self.history, applied, key=_POSITION)
         if applied.position < self._removed:
             return
-        if not applied.write.removes_item:
-            self._merge(applied)
+        if applied.write.removes_item:
+            self._removed = applied.position
+        elif applied.write.field != "exists" or self._removed == IN_SNAPSHOT:
+            if self._removed == IN_SNAPSHOT or (self._added and self._added <= applied.position):
+                self._merge(applied)
             return
-        self._removed = applied.position
-        self.registers, self.labels, self.counters = {}, {}, {}
-        for later in self.history:
-            if later.position >= applied.position:
+        # After a removal, only the writes from the next addition on count.
+        self.registers, self.labels, self.counters, self._added = {}, {}, {}, None
+        for later in self.history[bisect(self.history, self._removed, key=_POSITION) :]:
+            if not self._added and later.write[1:3] == ("exists", "set"):
+                self._added = later.position
+            if self._added:
                 self._merge(later)
 
     def _merge(self, applied: AppliedWrite) -> None:
@@ -157,9 +174,9 @@ class ItemState:
         """The state as one line of a snapshot."""
         first_kept = len(self.history) - HISTORY_KEPT
         history = [
-            [*one.write[1:4], one.edit, one.by, one.at_ms]
+            [*one.write[1:4], one.edit, one.by, one.at_ms, int(current)]
             for index, one in enumerate(self.history)
-            if self.current(one.write.field) is one
+            if (current := self.current(one.write.field) is one)
             or (index >= first_kept and len(to_json(one.write.value)) <= _OLD_VALUE_MAX)
         ]
         labels = {label: sorted(adds) for label, adds in self.labels.items()}
@@ -171,14 +188,12 @@ class ItemState:
         """Parses `line`. Raises ValueError, TypeError or ArithmeticError."""
         state = cls(name)
         history, labels, counters, text = read_json(line)
-        for field, action, value, edit, by, at_ms in history:
+        for field, action, value, edit, by, at_ms, current in history:
             writer, number = str.split(edit, "#")
             check_origin(writer, int(number), by, at_ms)
             write = check_write(FieldWrite(name, field, action, value))
             state.history.append(AppliedWrite(IN_SNAPSHOT, write, edit, by, at_ms))
-            if write.removes_item:
-                state.registers.clear()
-            elif action in {"set", "unset"}:
+            if current:
                 state.registers[field] = state.history[-1]
         if not isinstance(text, str) or not is_json([text, labels, list(counters)]):
             raise ValueError("its text is not valid")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from coordq.state.plans.edits import FieldWrite, PlanEdit, hash_of, shortened
+from coordq.state.plans.edits import FieldWrite, PlanEdit, hash_of, shortened, to_json
 from coordq.state.plans.generation import PlanGeneration
 from coordq.state.plans.item_state import IN_SNAPSHOT, AppliedWrite, ItemState
 
@@ -70,18 +70,31 @@ def repeated(generation: PlanGeneration, own: OwnEdit) -> PlanEdit:
 
 
 def missed_writes(old: PlanGeneration, new: PlanGeneration) -> Iterator[AppliedWrite]:
-    """The writes that `old` has not seen, as far as the snapshot of `new` has kept them."""
+    """The writes in the snapshot of `new` that `old` has not seen.
+
+    Where the snapshot has dropped them, writes without an origin stand for the removed items and
+    fields, and for the labels that differ.
+    """
     base = new.base
     if all(old.has_edit(f"{writer}#{number}") for writer, (number, _) in base.writers.items()):
         return
-    for name, line in base.lines.items():
-        if line != old.base.lines.get(name):
-            known = {one.edit for one in old.item(name).history}
-            for one in new.item(name).history:
-                if one.position == IN_SNAPSHOT and not (
-                    one.edit in known or old.has_edit(one.edit)
-                ):
-                    yield one
-    for name in old.names():
-        if name not in base.lines and not new.item(name).exists:
-            yield AppliedWrite(IN_SNAPSHOT, FieldWrite(name, "exists", "unset"), "", "", base.at_ms)
+    changed = [name for name, line in base.lines.items() if line != old.base.lines.get(name)]
+    for name in (*changed, *(name for name in old.names() if name not in base.lines)):
+        before, after = old.item(name), new.item(name)
+        known = {one.edit for one in before.history}
+        unseen = [one for one in after.history if not (one.edit in known or old.has_edit(one.edit))]
+        yield from (one for one in unseen if one.position == IN_SNAPSHOT)
+        reported = {to_json(one.write[:4]) for one in unseen}
+        for write in _differences(before, after):
+            if to_json(write[:4]) not in reported:
+                yield AppliedWrite(IN_SNAPSHOT, write, "", "", base.at_ms)
+
+
+def _differences(before: ItemState, after: ItemState) -> Iterator[FieldWrite]:
+    name = before.name
+    if not after.exists:
+        yield from [FieldWrite(name, "exists", "unset")] if before.exists else []
+        return
+    yield from (FieldWrite(name, one, "unset") for one in before.keys("") if not after.current(one))
+    for label in sorted(before.labels.keys() ^ after.labels.keys()):
+        yield FieldWrite(name, "labels", "add" if label in after.labels else "discard", label)

@@ -25,7 +25,8 @@ class PlanChange(JSONFields):
     at_ms: int
     """Milliseconds since 1970 by the writer's clock. It never decides which write is kept."""
     edit: str
-    """The id of the edit: `writer#number`, an entry of the plan's vector clock."""
+    """The id of the edit: `writer#number`, an entry of the plan's vector clock. Like `by`, it is
+    empty if a trim has dropped the edit before this replica saw it."""
 
 
 @dataclass(frozen=True, slots=True)

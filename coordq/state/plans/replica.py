@@ -84,6 +84,7 @@ class Replica:
         self._changes: deque[AppliedWrite] = deque(maxlen=RECENT_MAX)
         self._conflicts: deque[PlanConflict] = deque(maxlen=RECENT_MAX)
         self._reported: dict[str, None] = {}
+        self._titles: SimilarTitles | None = None
         self._use(self._new_generation(read_snapshot(snapshot)))
 
     def _new_generation(self, base: PlanSnapshot) -> PlanGeneration:
@@ -92,7 +93,6 @@ class Replica:
     def _use(self, generation: PlanGeneration) -> None:
         self.generation = generation
         self._lost = LostWrites(generation, self._window_ms)
-        self._titles: SimilarTitles | None = None
         self._titles_checked = self._taken = 0
         self._stale: tuple[int, list[PlanConflict]] = -1, []
         self._stale_items: set[str] = set()
@@ -262,6 +262,11 @@ class Replica:
         self._previous = {old.base.id: old.delta({})}
         edits = [*(own for own in self._acknowledged if not is_forgotten(new, own)), *self._unsent]
         self._use(new)
+        if self._titles is not None and self._titles.mostly_unused:
+            self._titles = None
+        if self._titles is not None:
+            changed = {name for name, _ in old.base.lines.items() ^ new.base.lines.items()}
+            self._titles.refresh(map(new.item, changed | {one.write.item for one in old.log}))
         self._acknowledged.clear()
         self._unsent.clear()
         size, merged = sum(own.size for own in edits), len(new.log)
@@ -335,8 +340,7 @@ class Replica:
         if self._titles is None:
             self._titles, names = SimilarTitles(), set(self.generation.names())
         self._titles_checked = len(self.generation.log)
-        for state in map(self.generation.item, names):
-            self._titles.update(state.name, state.current("title") if state.exists else None)
+        self._titles.refresh(map(self.generation.item, names))
         return self._titles.hints()
 
     def at(self, at_ms: int) -> Replica:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from coordq.similarity.guards import differs, numbers, signature
 from coordq.similarity.tokenizer import STOP_WORDS, words
 from coordq.state.plans.edits import hash_of
-from coordq.state.plans.item_state import AppliedWrite
+from coordq.state.plans.item_state import AppliedWrite, ItemState
 from coordq.state.plans.records import PlanConflict
 
 THRESHOLD: Final = 0.75
@@ -34,8 +35,17 @@ class SimilarTitles:
         self._groups: set[_Terms] = set()
         """The terms that may lead to a hint."""
 
-    def update(self, item: str, title: AppliedWrite | None) -> None:
-        """Takes the current title of an item; None if it has none, or was removed."""
+    @property
+    def mostly_unused(self) -> bool:
+        """Whether most entries are of former titles, so that the index should be built anew."""
+        return sum(map(len, self._items.values())) > 2 * len(self.titles)
+
+    def refresh(self, states: Iterable[ItemState]) -> None:
+        """Takes the current titles of items that may have changed, or were removed."""
+        for state in states:
+            self._update(state.name, state.current("title") if state.exists else None)
+
+    def _update(self, item: str, title: AppliedWrite | None) -> None:
         if old := self.titles.pop(item, None):
             self._items[old.terms][old.write.write.value].discard(item)
         if title is None:
@@ -45,10 +55,10 @@ class SimilarTitles:
         terms = frozenset((found, w.removesuffix("s")) for w in words(text) if w not in STOP_WORDS)
         if not terms:
             return
-        if terms in self._items:
-            self._groups.add(terms)
-        else:
+        if terms not in self._items:
             self._add(terms)
+        elif any(self._items[terms].values()):
+            self._groups.add(terms)
         self.titles[item] = _Title(title, terms)
         self._items.setdefault(terms, {}).setdefault(text, set()).add(item)
 
