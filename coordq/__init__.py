@@ -76,8 +76,17 @@ if TYPE_CHECKING:
     from coordq.state.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.state.memory.records import ExpertVote as ExpertVote
     from coordq.state.plans.calls import PlanInfo as PlanInfo
+    from coordq.state.plans.plan_item import PlanItem as PlanItem
     from coordq.state.plans.plan_progress import PlanMilestone as PlanMilestone
     from coordq.state.plans.plan_progress import PlanProgress as PlanProgress
+    from coordq.state.plans.plan_view import PlanView as PlanView
+    from coordq.state.plans.records import PlanChange as PlanChange
+    from coordq.state.plans.records import PlanConflict as PlanConflict
+    from coordq.state.plans.shared_values import SharedCounter as SharedCounter
+    from coordq.state.plans.shared_values import SharedMap as SharedMap
+    from coordq.state.plans.shared_values import SharedRegister as SharedRegister
+    from coordq.state.plans.shared_values import SharedSet as SharedSet
+    from coordq.state.plans.shared_values import SharedText as SharedText
     from coordq.work.flow.flow import Flow as Flow
     from coordq.work.flow.step import Step as Step
     from coordq.work.flow.synthesis import AgentAnswer as AgentAnswer
@@ -139,11 +148,20 @@ _MODULE_OF = {
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.options",
     "Plan": "coordq.client.sync_api.state.plan",
+    "PlanChange": "coordq.state.plans.records",
+    "PlanConflict": "coordq.state.plans.records",
     "PlanInfo": "coordq.state.plans.calls",
+    "PlanItem": "coordq.state.plans.plan_item",
     "PlanMilestone": "coordq.state.plans.plan_progress",
     "PlanProgress": "coordq.state.plans.plan_progress",
+    "PlanView": "coordq.state.plans.plan_view",
     "PublishResult": "coordq.client.operations.publish",
     "Quorum": "coordq.work.verdicts.quorum",
+    "SharedCounter": "coordq.state.plans.shared_values",
+    "SharedMap": "coordq.state.plans.shared_values",
+    "SharedRegister": "coordq.state.plans.shared_values",
+    "SharedSet": "coordq.state.plans.shared_values",
+    "SharedText": "coordq.state.plans.shared_values",
     "Verdict": "coordq.work.verdicts.verdict",
     "RateLimited": "coordq.work.handlers.control_exceptions",
     "Reject": "coordq.work.handlers.control_exceptions",

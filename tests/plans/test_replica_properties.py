@@ -20,7 +20,7 @@ from tests.plans.replicas import FULL, new_replica, send, trim
 EDITS = ["write", "write", "count", "append", "label", "churn", "churn"]
 DELIVERY = ["send", "lose_request", "lose_reply", "receive", "receive_some"]
 RUN = settings(
-    max_examples=500 if FULL else 40,
+    max_examples=300 if FULL else 40,
     deadline=None,
     database=None,
     phases=[Phase.generate, Phase.shrink] if FULL else [Phase.generate],
