@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from coordq.client.async_client import connect_async as connect_async
     from coordq.client.client import Client as Client
     from coordq.client.client import connect as connect
+    from coordq.client.memory.at_work.assignment import Assignment as Assignment
     from coordq.client.operations.publish import PublishResult as PublishResult
     from coordq.client.sync_api.coordination.consensus import ConsensusGroup as ConsensusGroup
     from coordq.client.sync_api.coordination.consensus import connect_consensus as connect_consensus
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
     from coordq.engine.gossip.values import GossipEvent as GossipEvent
     from coordq.engine.gossip.values import GossipMember as GossipMember
     from coordq.errors import CoordqError as CoordqError
+    from coordq.fleet.agents.track_record import TrackRecord as TrackRecord
     from coordq.fleet.consensus_advice import ConsensusAdvice as ConsensusAdvice
     from coordq.fleet.consensus_advice import advise_consensus as advise_consensus
     from coordq.fleet.semantic.cache import RouteCacheOptions as RouteCacheOptions
@@ -73,6 +75,7 @@ if TYPE_CHECKING:
     from coordq.state.memory.entry import AddedEntry as AddedEntry
     from coordq.state.memory.entry import MemoryEntry as MemoryEntry
     from coordq.state.memory.entry import MemoryStats as MemoryStats
+    from coordq.state.memory.event_rule import EventRule as EventRule
     from coordq.state.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.state.memory.records import ExpertVote as ExpertVote
     from coordq.state.plans.calls import PlanInfo as PlanInfo
@@ -188,6 +191,9 @@ _MODULE_OF = {
     "ConsensusGroup": "coordq.client.sync_api.coordination.consensus",
     "ConsensusLog": "coordq.client.sync_api.coordination.consensus_log",
     "AddedEntry": "coordq.state.memory.entry",
+    "Assignment": "coordq.client.memory.at_work.assignment",
+    "EventRule": "coordq.state.memory.event_rule",
+    "TrackRecord": "coordq.fleet.agents.track_record",
     "MemoryEntry": "coordq.state.memory.entry",
     "MemoryStats": "coordq.state.memory.entry",
     "ConsensusRecord": "coordq.state.memory.records",

@@ -56,3 +56,38 @@ def agent_totals_updated(root: str) -> str:
 def agent_counts(root: str, source: str) -> str:
     """What a worker or a claim has added to the totals: HASH, expires; shard 0 only."""
     return f"{root}agent-counts:{source}"
+
+
+def track_records(root: str) -> str:
+    """The latest runs of agents: HASH, `<agent> <task>` to `<ms> <outcomes>`; shard 0 only."""
+    return f"{root}track-records"
+
+
+def track_record_times(root: str) -> str:
+    """When each of the at most 2,000 track records last changed: ZSET; shard 0 only."""
+    return f"{root}track-records:times"
+
+
+def recorder_settings(root: str) -> str:
+    """The rules for events in memory, and the head start of better agents: HASH; shard 0 only."""
+    return f"{root}recorder:settings"
+
+
+def recorder_cursors(root: str) -> str:
+    """The last event of each shard that the leader has recorded: HASH; shard 0 only."""
+    return f"{root}recorder:cursors"
+
+
+def claim_preference(root: str) -> str:
+    """Which workers leave new tasks to which others: HASH for 10 s, on each shard."""
+    return f"{root}claim-preference"
+
+
+def claim_idle(root: str, worker: str) -> str:
+    """What a worker in `claim-preference` has room for: STRING for 30 s, on each shard."""
+    return f"{root}claim-idle:{worker}"
+
+
+def claim_passed(root: str, name: str) -> str:
+    """That a worker has left a task to others and woken them: STRING for 20 s, on each shard."""
+    return f"{root}claim-passed:{name}"

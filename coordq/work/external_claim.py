@@ -21,6 +21,7 @@ class ReadyRoutes:
     has_expired_leases: bool
     has_due: bool
     has_outbox: bool
+    has_preference: bool
 
 
 @dataclass(frozen=True, slots=True)

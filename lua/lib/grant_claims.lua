@@ -134,10 +134,10 @@ local function serves(served, list)
 end
 
 -- Returns the best list of a queue that the caller may take from, and how many others there are.
-local function best_list(queue, served)
+local function best_list(queue, served, preference)
   local best, others = nil, 0
   for _, list in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1)) do
-    if serves(served, list) then
+    if serves(served, list) and not (preference and preference.leaves(queue, list)) then
       if best then others = others + 1 else best = list end
     end
   end
@@ -161,15 +161,23 @@ local function get_reroute()
   return reroute
 end
 
--- queues: in the caller's order of preference. served: ' route route ... '. Returns the tasks, and 1 when there
--- may be more. Returns none while the fleet is read-only, see lib/read_only.
-local function choose_tasks(queues, served, want)
+local function get_preference(worker)
+--- @include lib/claim_preference
+  return preference
+end
+
+-- queues: in the caller's order of preference. served: ' route route ... '. Returns the tasks, 1 when there
+-- may be more, and next_due or the earlier end of another's head start. Returns no tasks while the fleet is
+-- read-only, see lib/read_only.
+local function choose_tasks(queues, served, want, claimant, next_due)
   local SCAN_MAX = 1000
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
   -- one command asks for all that is rare
   limits_exist = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses',
-    reroute_key) > 0
-  if limits_exist and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return {}, 0 end
+    reroute_key, KEYS[1] .. 'claim-preference') > 0
+  if limits_exist and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return {}, 0, next_due end
+  local preference = limits_exist and redis.call('EXISTS', KEYS[1] .. 'claim-preference') == 1
+    and get_preference(string.match(claimant, '^[^/:]*'))
   local tasks, seen, scanned = {}, {}, 0
   local rerouted, more_rerouted
   if limits_exist and redis.call('EXISTS', reroute_key) == 1 then
@@ -180,7 +188,7 @@ local function choose_tasks(queues, served, want)
   end
   for name in string.gmatch(queues, '[^ ]+') do
     while #tasks < want and scanned < SCAN_MAX and not get_queue_settings(name).paused do
-      local list, others = best_list(name, served)
+      local list, others = best_list(name, served, preference)
       if not list then break end
       local amount = others > 0 and math.min(want - #tasks, 8) or want - #tasks
       local found = take_tasks(name, list, amount, tasks, seen)
@@ -191,5 +199,9 @@ local function choose_tasks(queues, served, want)
   if fairness_module then fairness_module.return_unused_turns() end
   local full = #tasks >= want or scanned >= SCAN_MAX or more_rerouted
   if limits_exist then tasks = get_admission().remaining(tasks) end
-  return tasks, full and 1 or 0
+  if preference then
+    preference.note_claim(queues, served, not full)
+    next_due = preference.due and math.min(preference.due, next_due or math.huge) or next_due
+  end
+  return tasks, full and 1 or 0, next_due
 end

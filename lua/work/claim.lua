@@ -37,7 +37,7 @@ local function claim()
   if not reply then
     next_due = promote()
     local tasks
-    tasks, more = choose_tasks(ARGV[5], ARGV[6], tonumber(ARGV[3]))
+    tasks, more, next_due = choose_tasks(ARGV[5], ARGV[6], tonumber(ARGV[3]), ARGV[1], next_due)
     reply = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
     if more == 1 then wake_others(ARGV[5], ARGV[6]) end
     flush_changes()

@@ -163,7 +163,7 @@ local function finish()
     if not reply then
       next_due = promote()
       local tasks
-      tasks, more = choose_tasks(ARGV[5], ARGV[6], want)
+      tasks, more, next_due = choose_tasks(ARGV[5], ARGV[6], want, ARGV[1], next_due)
       reply = grant_claims(tasks, ARGV[1], ARGV[2], tonumber(ARGV[4]))
     end
   end

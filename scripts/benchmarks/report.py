@@ -37,6 +37,7 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "a fan of 100 x 100: scripts' time added : plain": ("<=", 1.5),
     "a chain of 10,000: scripts' time added : plain": ("<=", 1.5),
     "join: per parent, 10,000 : 1,000": ("<=", 1.3),
+    "end to end: claim, assign, notify, remember, p95, ms": ("<=", 50),
     "chain, step to step p50, ms": ("<=", 5),
     "chain, step to step p99, ms": ("<=", 50),
     "fair: worst share of 99 small tenants, % off": ("<=", 10),

@@ -32,7 +32,7 @@ from benchmarks.coordination import (
     verdicts,
 )
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.state import claims, clocks, memory_quality, plans
+from benchmarks.state import claims, clocks, end_to_end, memory_quality, plans
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {
@@ -59,6 +59,7 @@ STEPS: dict[str, Step] = {
     "time-to-agent": time_to_agent.time_to_agent,
     "agents": agents.agents,
     "breakers": breakers.breakers,
+    "end-to-end": end_to_end.end_to_end,
     "verdicts": verdicts.verdicts,
     "bus": bus.bus,
     "listeners": listeners.listeners,
@@ -77,6 +78,7 @@ ONCE = (
     "gossip",
     "gossip-false-deaths",
     *("plans", "plan-conflicts", "plan-million"),
+    "end-to-end",
     "elections",
     "verdicts",
     "memory-quality",

@@ -54,7 +54,7 @@ class AsyncClient(AsyncAPIBase):
         self.engine = engine
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
-        self.tasks = AsyncTasksAPI(engine, lambda: self.verdicts)
+        self.tasks = AsyncTasksAPI(engine, lambda: self.verdicts, lambda: self.memory)
         self.queues = AsyncQueuesAPI(engine)
         self.dead_letters = AsyncDeadLettersAPI(engine)
         self.workers = AsyncWorkersAPI(engine)

@@ -33,6 +33,7 @@ from coordq.work.task import Task, TaskState
 
 if TYPE_CHECKING:
     from coordq.client.async_api.coordination.verdicts import AsyncVerdictsAPI
+    from coordq.client.async_api.state.memory import AsyncMemoryAPI
     from coordq.work.verdicts.verdict import VerdictRequest
 
 R = TypeVar("R")
@@ -92,9 +93,15 @@ class AsyncVerdictHandle(AsyncTaskHandle[Any]):
 class AsyncTasksAPI(AsyncAPIBase):
     """The tasks of a namespace."""
 
-    def __init__(self, engine: AsyncEngine, verdicts: Callable[[], AsyncVerdictsAPI]) -> None:
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        verdicts: Callable[[], AsyncVerdictsAPI],
+        memory: Callable[[], AsyncMemoryAPI],
+    ) -> None:
         super().__init__(engine)
         self._verdicts = verdicts
+        self._memory = memory
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: AsyncBatcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
@@ -371,7 +378,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             )
             wait_s = arguments.timeout("wait", wait)
             held = await self._run(claim_next(self._namespace, self._shards, agent, wait_s))
-            return None if held is None else AsyncClaimedTask(self._engine, held)
+            return None if held is None else AsyncClaimedTask(self._engine, held, self._memory)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
                 "A claim by task_id takes only claimant and expected_version.", option="task_id"
@@ -393,7 +400,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         from coordq.client.claims.held_claim import from_token
 
         held = await self._run(from_token(self._namespace, self._shards, token))
-        return AsyncClaimedTask(self._engine, held)
+        return AsyncClaimedTask(self._engine, held, self._memory)
 
     # -- approvals and signals -----------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from coordq.client.claims.held_claim import HeldClaim, check_lease, dump_result,
 from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.client.operations.tasks import flush_outboxes
 from coordq.clock import monotonic
-from coordq.engine import keys
+from coordq.engine import agent_keys, keys
 from coordq.engine.call import blocking
 from coordq.errors import (
     Conflict,
@@ -30,6 +30,7 @@ from coordq.errors import (
     FlowEnded,
     InvalidName,
     InvalidOption,
+    RedisFull,
     RedisUnreachable,
     StaleClaim,
     TooFewAnswers,
@@ -60,6 +61,8 @@ POLL_S: Final = 0.25
 """A claimant that waits looks so often for what no marker announces."""
 NAMES_MAX: Final = 100
 """Of queues, task names and capabilities; also of the routes of a queue in one claim."""
+IDLE_MS: Final = 5000
+"""For so long after it has asked for a task, a claimant may be preferred to others."""
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 100
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
@@ -171,6 +174,8 @@ def servable(
 ) -> Operation[list[tuple[str, str]]]:
     """Returns queue and route of the ready tasks that fit the claimant, the most urgent first."""
     ready: ReadyRoutes = yield list_ready_routes(shard, claimant.queues)
+    if ready.has_preference:
+        yield from _report_idle(namespace, shard, claimant)
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
         if ready.has_expired_leases:
             yield reclaim_expired(shard)
@@ -185,6 +190,17 @@ def servable(
         for queue, routes in ready.routes.items()
         for route in islice(filter(claimant.serves, routes), NAMES_MAX)
     ]
+
+
+def _report_idle(namespace: str, shard: int, claimant: Claimant) -> Operation[None]:
+    """Says which tasks worse agents should leave to this one; see lua/lib/claim_preference.lua."""
+    root = keys.root(namespace, shard)
+    known = yield RedisCommand(shard, ("SRANDMEMBER", keys.routes(root), MARKERS_MAX))
+    routes = (*(claimant.names or "*"), *filter(claimant.serves, map(read_route, known)))
+    text = f" {' '.join(claimant.queues)} \n{join_routes(routes)}"
+    with suppress(RedisFull):
+        key = agent_keys.claim_idle(root, claimant.name)
+        yield RedisCommand(shard, ("SET", key, text, "PX", IDLE_MS))
 
 
 def _grant(shard: int, claimant: Claimant, routes: Collection[str]) -> Operation[ClaimResult]:

@@ -7,7 +7,7 @@ are read, and cached for a second, so that a thousand agents do not cost a thous
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.client.operations import agents as agents_operations
 from coordq.client.operations.operation import Operation
@@ -19,6 +19,9 @@ from coordq.fleet.agents.recommend import CLOSED, OPEN, Recommendation, recommen
 from coordq.fleet.balance.balancer import Balancer, BalancerCandidate
 from coordq.names import check_name
 from coordq.number_validation import whole
+
+if TYPE_CHECKING:
+    from coordq.client.memory.at_work.track_records import TrackRecordCache
 
 CACHED_S: Final = 1.0
 AGENTS_MAX: Final = 1000
@@ -72,6 +75,8 @@ def recommend_agents(
     limit: int,
     *,
     preferred: Collection[str] = (),
+    records: TrackRecordCache | None = None,
+    similar_to: str = "",
     **given: Any,
 ) -> Operation[list[Recommendation]]:
     """Returns the best agents. Raises InvalidOption, InvalidName."""
@@ -83,10 +88,15 @@ def recommend_agents(
         )
     capabilities = frozenset(check_name("capability", one) for one in preferred)
     query = agents_operations.make_query(**given)
+    task = query.task if similar_to == "" else check_name("task", similar_to)
     yield from agents_operations.update_directory(directory)
-    views = directory.find_all(query)
+    views, experience = directory.find_all(query), {}
+    if records and task and views:
+        experience = yield from records.experience(directory, task)
     while True:
-        found = recommend(views, limit, preferred=capabilities, breakers=breakers.states)
+        found = recommend(
+            views, limit, preferred=capabilities, breakers=breakers.states, experience=experience
+        )
         stale = breakers.stale(one.agent.name for one in found)
         if not stale:
             return found

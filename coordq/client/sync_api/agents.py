@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Collection
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import agent_selection, agents, fleet
@@ -16,6 +17,9 @@ from coordq.fleet.agents.directory import AgentView, Directory
 from coordq.fleet.agents.recommend import Recommendation
 from coordq.fleet.agents.registry import StandIn
 from coordq.fleet.agents.stats import AgentStats
+
+if TYPE_CHECKING:
+    from coordq.client.memory.at_work.track_records import TrackRecordCache
 
 
 class AgentsAPI(APIBase):
@@ -30,6 +34,12 @@ class AgentsAPI(APIBase):
         self._store = store
         self.directory = Directory()
         self._breakers = agent_selection.BreakerSnapshot()
+
+    @cached_property
+    def _records(self) -> TrackRecordCache:
+        from coordq.client.memory.at_work.track_records import TrackRecordCache
+
+        return TrackRecordCache(self._namespace, self._shards)
 
     def register(
         self,
@@ -158,12 +168,17 @@ class AgentsAPI(APIBase):
         zone: str = "",
         text: str = "",
         max_load: float | None = None,
+        similar_to: str = "",
     ) -> builtins.list[Recommendation]:
         """Recommends up to `limit` agents for some work, best first, with a score and reasons.
 
         An agent must meet all conditions, which are those of `client.agents.find`. The score, from
         0 to 1, counts its preferred capabilities, how free it is, how often it succeeds and how
         fast it is. Agents whose breaker, `agent:<name>`, is open are left out.
+
+        Success counts above all at `task` and at tasks whose names share words with it; see
+        `client.memory.track_records`. similar_to: a task name to use for that instead, which the
+        agents need not have.
 
         Raises InvalidOption, InvalidName.
         """
@@ -173,6 +188,8 @@ class AgentsAPI(APIBase):
                 self._breakers,
                 limit,
                 preferred=preferred_capabilities,
+                records=self._records,
+                similar_to=similar_to,
                 task=task,
                 role=role,
                 capabilities=capabilities,

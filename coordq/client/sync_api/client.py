@@ -55,7 +55,7 @@ class Client(APIBase):
         self.engine = engine
         self._consensus_url = consensus or settings.get("CONSENSUS")
         self._gossip_seeds = gossip
-        self.tasks = TasksAPI(engine, lambda: self.verdicts)
+        self.tasks = TasksAPI(engine, lambda: self.verdicts, lambda: self.memory)
         self.queues = QueuesAPI(engine)
         self.dead_letters = DeadLettersAPI(engine)
         self.workers = WorkersAPI(engine)

@@ -34,6 +34,7 @@ from coordq.work.task import Task, TaskState
 
 if TYPE_CHECKING:
     from coordq.client.sync_api.coordination.verdicts import VerdictsAPI
+    from coordq.client.sync_api.state.memory import MemoryAPI
     from coordq.work.verdicts.verdict import VerdictRequest
 
 R = TypeVar("R")
@@ -91,9 +92,15 @@ class VerdictHandle(TaskHandle[Any]):
 class TasksAPI(APIBase):
     """The tasks of a namespace."""
 
-    def __init__(self, engine: Engine, verdicts: Callable[[], VerdictsAPI]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        verdicts: Callable[[], VerdictsAPI],
+        memory: Callable[[], MemoryAPI],
+    ) -> None:
         super().__init__(engine)
         self._verdicts = verdicts
+        self._memory = memory
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: Batcher(engine, tasks.EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
@@ -366,7 +373,7 @@ class TasksAPI(APIBase):
             )
             wait_s = arguments.timeout("wait", wait)
             held = self._run(claim_next(self._namespace, self._shards, agent, wait_s))
-            return None if held is None else ClaimedTask(self._engine, held)
+            return None if held is None else ClaimedTask(self._engine, held, self._memory)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
                 "A claim by task_id takes only claimant and expected_version.", option="task_id"
@@ -388,7 +395,7 @@ class TasksAPI(APIBase):
         from coordq.client.claims.held_claim import from_token
 
         held = self._run(from_token(self._namespace, self._shards, token))
-        return ClaimedTask(self._engine, held)
+        return ClaimedTask(self._engine, held, self._memory)
 
     # -- approvals and signals -----------------------------------------------------------------
 

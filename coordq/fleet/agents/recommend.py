@@ -7,6 +7,9 @@ The score is the weighted sum of four parts, each from 0 to 1:
     success  0.25   lower bound of its success rate, see `wilson_interval`
     speed    0.15   its speed relative to the fastest candidate; 0.5 when unknown
 
+For an agent that has run similar tasks, `success` is its rate at those, and the lower bound counts
+like three more runs; see `track_record.py`.
+
 Agents with an open circuit breaker are left out; the score of a half-open one is halved.
 """
 
@@ -15,12 +18,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import nsmallest
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordq.confidence_interval import wilson_interval
 from coordq.durations import format_duration
 from coordq.fleet.agents.directory import AgentView
 from coordq.wording import pluralize
+
+if TYPE_CHECKING:
+    from coordq.fleet.agents.track_record import Experience
 
 UNKNOWN_SPEED: Final = 0.5
 HALF_OPEN_FACTOR: Final = 0.5
@@ -68,9 +74,10 @@ def recommend(
     *,
     preferred: frozenset[str] = frozenset(),
     breakers: Breakers | None = None,
+    experience: Mapping[str, Experience] | None = None,
 ) -> list[Recommendation]:
     """The agents with the highest scores, best first; ties by name."""
-    state = breakers or {}
+    state, similar = breakers or {}, experience or {}
     available = [view for view in views if state.get(view.name, CLOSED) != OPEN] if state else views
     fastest = min((_mean_ms(view) for view in available if view.worked_ms), default=0.0)
     ranked = [
@@ -79,14 +86,17 @@ def recommend(
             view.name,
             view,
         )
-        for score, view in zip(_scores(available, preferred, fastest), available, strict=True)
+        for score, view in zip(
+            _scores(available, preferred, fastest, similar), available, strict=True
+        )
     ]
     return [
         Recommendation(
             view,
             -score,
-            _parts(view, preferred, fastest),
-            _reasons(view, preferred, fastest, state.get(view.name, CLOSED)),
+            _parts(view, preferred, fastest, similar.get(view.name)),
+            _reasons(view, preferred, fastest, state.get(view.name, CLOSED))
+            + ((similar[view.name].describe(),) if view.name in similar else ()),
         )
         for score, _, view in nsmallest(limit, ranked)
     ]
@@ -97,18 +107,24 @@ def _mean_ms(view: AgentView) -> float:
     return view.worked_ms / ((view.succeeded + view.failed) or 1)
 
 
-def _parts(view: AgentView, preferred: frozenset[str], fastest: float) -> ScoreParts:
+def _parts(
+    view: AgentView, preferred: frozenset[str], fastest: float, similar: Experience | None
+) -> ScoreParts:
+    least = wilson_interval(view.succeeded, view.succeeded + view.failed)[0]
     mean_ms = _mean_ms(view)
     return ScoreParts(
         len(preferred & view.capabilities) / len(preferred) if preferred else 1.0,
         1.0 - view.load,
-        wilson_interval(view.succeeded, view.succeeded + view.failed)[0],
+        similar.adjust(least) if similar else least,
         fastest / mean_ms if mean_ms else UNKNOWN_SPEED,
     )
 
 
 def _scores(
-    views: Sequence[AgentView], preferred: frozenset[str], fastest: float
+    views: Sequence[AgentView],
+    preferred: frozenset[str],
+    fastest: float,
+    similar: Mapping[str, Experience],
 ) -> Iterator[float]:
     """The weighted sums of `_parts`, without making the tuples: there may be many agents."""
     match, free, success, speed = WEIGHTS
@@ -116,10 +132,11 @@ def _scores(
     for view in views:
         runs = view.succeeded + view.failed
         fast = fastest * runs / view.worked_ms if view.worked_ms else UNKNOWN_SPEED
+        least = wilson_interval(view.succeeded, runs)[0]
         yield (
             (each * len(preferred & view.capabilities) if preferred else match)
             + free * (1.0 - view.load)
-            + success * wilson_interval(view.succeeded, runs)[0]
+            + success * (similar[view.name].adjust(least) if view.name in similar else least)
             + speed * fast
         )
 

@@ -9,6 +9,7 @@ from coordq.runtime.supervisor.bus_janitor import BusJanitor
 from coordq.runtime.supervisor.janitor import Janitor
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.metrics_aggregator import MetricsAggregator
+from coordq.runtime.supervisor.plan_snapshotter import PlanSnapshotter
 from coordq.runtime.supervisor.promoter import Promoter
 from coordq.runtime.supervisor.reclaimer import Reclaimer
 from coordq.runtime.supervisor.scheduler import Scheduler
@@ -16,6 +17,7 @@ from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.settings_copier import SettingsCopier
 from coordq.runtime.supervisor.stuck_flow_detector import StuckFlowDetector
 from coordq.runtime.supervisor.topology_reconciler import TopologyReconciler
+from coordq.runtime.supervisor.work_recorder import WorkRecorder
 from coordq.runtime.supervisor.worker_monitor import WorkerMonitor
 
 
@@ -35,5 +37,7 @@ def services(
         BusJanitor(),
         AgentMonitor(),
         TopologyReconciler(),
+        WorkRecorder(),
+        PlanSnapshotter(),
         *([SettingsCopier()] if settings.consensus else []),
     ]

@@ -29,6 +29,7 @@ else:  # a default needs Python 3.13, and only type checkers read it
     ClientT = TypeVar("ClientT")
 
 LINE_MAX: Final = 8_192
+_NO_PROGRESS: Final = Progress(0)
 _NO_HEADERS: Final[Mapping[str, str]] = {}
 
 
@@ -71,6 +72,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
 
     __slots__ = (
         "_client",
+        "_progress",
         "_provider",
         "_reporter",
         "_tasks",
@@ -109,6 +111,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         self._unavailable = unavailable_reason
         self._waits = None
         self._client: Any = None
+        self._progress = _NO_PROGRESS
         self._tasks = ()
         self._cancelled = False
         self._over = False
@@ -185,6 +188,15 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         return client
 
     @property
+    def memory(self) -> Any:
+        """`ctx.client.memory` as this agent: it is the author, and searches include its own scope.
+
+        `add(..., scope="agent")` keeps an entry to the agent.
+        """
+        client: Any = self.client
+        return client.memory.using(agent=self.agent or None)
+
+    @property
     def cancelled(self) -> bool:
         """Whether this run has to stop: it was cancelled, is out of time, or lost its claim.
 
@@ -217,17 +229,28 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
     ) -> None:
         """Report progress: `done` of `total`. This is cheap; only the last report is kept.
 
-        unit: what is counted, such as "files". blockers: what the task needs from others.
+        unit: what is counted, such as "files". blockers: what the task needs from others;
+            `blocked` also returns past solutions.
         remaining: seconds (or a timedelta) until the end; by default estimated from the speed so
             far.
 
         Raises InvalidInput when a number is not finite, or a text is not text.
         """
-        report = make_progress(
+        report = self._progress = make_progress(
             done, total, message, unit=unit, blockers=blockers, remaining=remaining
         )
         if self._reporter is not None and not self._over:
             self._reporter.progress(self._claim, report)
+
+    def blocked(self, *blockers: str) -> Any:
+        """Report what the task needs, and return the memory entries that may help, best first.
+
+        Await it in an async handler. The rest of the progress stays; the next `progress` clears the
+        blockers. See `client.memory.solutions`. Raises InvalidInput when a blocker is not text.
+        """
+        last = self._progress
+        self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
+        return self.memory.for_blockers(self._progress.blockers)
 
     def spend(self, units: float) -> None:
         """Report the cost of this run, in units of budgets (tokens, cents); calls add up.

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.engine.async_engine import AsyncEngine
 from coordq.json_fields import read_json
-from coordq.progress import make_progress
+from coordq.progress import Progress, make_progress, read_progress
+from coordq.work.queries import get_task
 
 if TYPE_CHECKING:
+    from coordq.client.async_api.state.memory import AsyncMemoryAPI
     from coordq.client.claims.held_claim import HeldClaim
+    from coordq.state.memory.entry import MemoryEntry
 
 
 class AsyncClaimedTask(AsyncAPIBase):
@@ -23,9 +26,12 @@ class AsyncClaimedTask(AsyncAPIBase):
     nothing more has to be called. A repeated `finish`, `fail` or `release` has no second effect.
     """
 
-    def __init__(self, engine: AsyncEngine, held: HeldClaim) -> None:
+    def __init__(
+        self, engine: AsyncEngine, held: HeldClaim, memory: Callable[[], AsyncMemoryAPI]
+    ) -> None:
         super().__init__(engine)
         self._held = held
+        self._memory = memory
         self.claim = held.claim
         """Its `spec` has the options of the task."""
         self.claimant = held.claimant
@@ -40,6 +46,11 @@ class AsyncClaimedTask(AsyncAPIBase):
         self.token = held.token
         """Names the claim for `client.tasks.claimed`, `coordq beat` and `coordq finish`."""
 
+    @property
+    def memory(self) -> AsyncMemoryAPI:
+        """`client.memory` as the claimant: it is the author, and searches include its own scope."""
+        return self._memory().using(agent=self.claimant)
+
     async def beat(self, lease: float | timedelta | None = None) -> None:
         """Renews the lease. lease: seconds from now, this time only; by default as claimed."""
         await self._run(self._held.beat(lease))
@@ -53,15 +64,25 @@ class AsyncClaimedTask(AsyncAPIBase):
         unit: str = "",
         blockers: Collection[str] = (),
         remaining: float | timedelta | None = None,
-    ) -> None:
+    ) -> list[MemoryEntry]:
         """Reports progress as `ctx.progress` does, and renews the lease.
 
+        Returns what may help against the blockers, see `client.memory.solutions`.
         Raises InvalidInput, and RedisFull after the lease was renewed.
         """
         report = make_progress(
             done, total, message, unit=unit, blockers=blockers, remaining=remaining
         )
         await self._run(self._held.report(report))
+        return await self.memory.for_blockers(report.blockers) if report.blockers else []
+
+    async def blocked(self, *blockers: str) -> list[MemoryEntry]:
+        """Reports blockers like `progress`, and keeps the rest of the last report."""
+        details = await self._engine.run(get_task(self.id))
+        last = read_progress(details.task.progress) or Progress(0)
+        return await self.progress(
+            last.done, last.total, last.message, unit=last.unit, blockers=blockers
+        )
 
     async def finish(self, result: Any = None, *, cost: float | None = None) -> None:
         """Ends the task with a result: JSON of up to 1 MiB.

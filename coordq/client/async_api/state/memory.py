@@ -11,8 +11,8 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, Self
 
-from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.concurrency import per_loop, run_in_thread
+from coordq.client.async_api.state.memory_at_work import AsyncMemoryAtWork
 from coordq.client.async_api.state.memory_index import AsyncMemoryIndex
 from coordq.client.memory import operations
 from coordq.client.memory.memory_embedder import MemoryEmbedder
@@ -32,7 +32,7 @@ EMBED_S: Final = 0.25
 """For so long a search embeds entries that have no vector yet."""
 
 
-class AsyncMemoryAPI(AsyncAPIBase):
+class AsyncMemoryAPI(AsyncMemoryAtWork):
     """The memory that all agents of a fleet share. It needs no model and no search server.
 
     Bad arguments raise a subclass of InvalidInput, and nothing is stored.

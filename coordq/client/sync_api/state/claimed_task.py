@@ -4,17 +4,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from coordq.client.sync_api.base import APIBase
 from coordq.engine.sync_engine import Engine
 from coordq.json_fields import read_json
-from coordq.progress import make_progress
+from coordq.progress import Progress, make_progress, read_progress
+from coordq.work.queries import get_task
 
 if TYPE_CHECKING:
     from coordq.client.claims.held_claim import HeldClaim
+    from coordq.client.sync_api.state.memory import MemoryAPI
+    from coordq.state.memory.entry import MemoryEntry
 
 
 class ClaimedTask(APIBase):
@@ -25,9 +28,10 @@ class ClaimedTask(APIBase):
     nothing more has to be called. A repeated `finish`, `fail` or `release` has no second effect.
     """
 
-    def __init__(self, engine: Engine, held: HeldClaim) -> None:
+    def __init__(self, engine: Engine, held: HeldClaim, memory: Callable[[], MemoryAPI]) -> None:
         super().__init__(engine)
         self._held = held
+        self._memory = memory
         self.claim = held.claim
         """Its `spec` has the options of the task."""
         self.claimant = held.claimant
@@ -42,6 +46,11 @@ class ClaimedTask(APIBase):
         self.token = held.token
         """Names the claim for `client.tasks.claimed`, `coordq beat` and `coordq finish`."""
 
+    @property
+    def memory(self) -> MemoryAPI:
+        """`client.memory` as the claimant: it is the author, and searches include its own scope."""
+        return self._memory().using(agent=self.claimant)
+
     def beat(self, lease: float | timedelta | None = None) -> None:
         """Renews the lease. lease: seconds from now, this time only; by default as claimed."""
         self._run(self._held.beat(lease))
@@ -55,15 +64,23 @@ class ClaimedTask(APIBase):
         unit: str = "",
         blockers: Collection[str] = (),
         remaining: float | timedelta | None = None,
-    ) -> None:
+    ) -> list[MemoryEntry]:
         """Reports progress as `ctx.progress` does, and renews the lease.
 
+        Returns what may help against the blockers, see `client.memory.solutions`.
         Raises InvalidInput, and RedisFull after the lease was renewed.
         """
         report = make_progress(
             done, total, message, unit=unit, blockers=blockers, remaining=remaining
         )
         self._run(self._held.report(report))
+        return self.memory.for_blockers(report.blockers) if report.blockers else []
+
+    def blocked(self, *blockers: str) -> list[MemoryEntry]:
+        """Reports blockers like `progress`, and keeps the rest of the last report."""
+        details = self._engine.run(get_task(self.id))
+        last = read_progress(details.task.progress) or Progress(0)
+        return self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
 
     def finish(self, result: Any = None, *, cost: float | None = None) -> None:
         """Ends the task with a result: JSON of up to 1 MiB.

@@ -16,8 +16,8 @@ from typing import Any, Final, Self
 from coordq.client.memory import operations
 from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import LIMIT_MAX, MemorySearch
-from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.concurrency import per_loop, run_in_thread
+from coordq.client.sync_api.state.memory_at_work import MemoryAtWork
 from coordq.client.sync_api.state.memory_index import MemoryIndex
 from coordq.engine.memory.rows import RowFilter
 from coordq.engine.sync_engine import Engine
@@ -34,7 +34,7 @@ EMBED_S: Final = 0.25
 """For so long a search embeds entries that have no vector yet."""
 
 
-class MemoryAPI(APIBase):
+class MemoryAPI(MemoryAtWork):
     """The memory that all agents of a fleet share. It needs no model and no search server.
 
     Bad arguments raise a subclass of InvalidInput, and nothing is stored.

@@ -94,6 +94,7 @@ def agent_find(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) ->
 @click.argument("task", default="")
 @_filters
 @option("--prefer CAPABILITY", "Preferred capability.", multiple=True)
+@option("--similar-to TASK", "Count success at tasks like this one. Default: TASK.", default="")
 @option("--text WORDS", "Only agents with some of these words.", default="")
 @option("--limit -n", "How many to list at most.", type=int, default=3)
 def agent_recommend(cli: GlobalOptions, *, task: str, limit: int, **filters: Any) -> None:

@@ -13,6 +13,7 @@ from coordq.errors import EntryNotFound, InvalidMemoryEntry
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.state.memory_at_work import at_work_commands, namespace_option
 from coordq.interfaces.views import memory as views
 from coordq.interfaces.views.table import print_json, print_text
 from coordq.json_fields import plain, read_json
@@ -23,10 +24,8 @@ if TYPE_CHECKING:
     from coordq.state.memory.entry import AddedEntry
 
 memory_command = CLIGroup("memory", help="Add, search and forget what agents remember.")
+memory_command.commands.update(at_work_commands.commands)
 
-_namespace_option = option(
-    "--memory-namespace NAME", "A separate part of the memory.", default="default"
-)
 _embedder_option = option(
     "--embedder",
     "How to compare meaning. Default: semantic, if it is installed.",
@@ -53,13 +52,13 @@ _search_options = option_group(
     option("--team NAME", "Without --scope: also search this team's scope."),
     option("--limit", "How many to list at most.", type=int, default=10),
     _embedder_option,
-    _namespace_option,
+    namespace_option,
 )
 
 
 @memory_command.command("add")
 @_content_options
-@_namespace_option
+@namespace_option
 def memory_add(cli: GlobalOptions, *, content: str, **options: Any) -> None:
     """Remember a text, and print its id. A known text is not stored twice.
 
@@ -128,7 +127,7 @@ def memory_forget(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
 @option("--success/--failure", "How the task ended. Default: success.", default=True)
 @option("--duration", "How long all iterations took.", type=DURATION, required=True)
 @_write_options
-@_namespace_option
+@namespace_option
 def memory_trace(cli: GlobalOptions, *, final_result: str, duration: float, **options: Any) -> None:
     """Remember how the result of a task was refined, and print the id of the entry.
 
@@ -146,7 +145,7 @@ def memory_trace(cli: GlobalOptions, *, final_result: str, duration: float, **op
 @option("--votes JSON", 'Instead: a list, counts like {"for": 3, "against": 1}, or @FILE.')
 @option("--rationale TEXT", "Why it was decided.")
 @_write_options
-@_namespace_option
+@namespace_option
 def memory_consensus(cli: GlobalOptions, **options: Any) -> None:
     """Remember a decision with each vote and its reason, and print the id of the entry."""
     votes = [
@@ -187,7 +186,7 @@ def memory_embed(cli: GlobalOptions, *, embedder: str | None) -> None:
 
 
 @memory_command.command("stats")
-@_namespace_option
+@namespace_option
 def memory_stats(cli: GlobalOptions, *, memory_namespace: str) -> None:
     """Count the entries by tier, type, scope and namespace, and say where cold ones are kept."""
     memory = cli.client.memory.using(memory_namespace)

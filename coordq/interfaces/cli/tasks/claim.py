@@ -43,7 +43,7 @@ def claim_command(
 @option("--done NUMBER", "Report progress: so much is done.", type=float)
 @option("--total NUMBER", "So much is to do in all.", type=float)
 @option("--message TEXT", "What the agent does now.", default="")
-@option("--blocker TEXT", "What the agent needs from others.", multiple=True)
+@option("--blocker TEXT", "What the agent needs from others; prints past solutions.", multiple=True)
 def beat_command(
     cli: GlobalOptions,
     *,
@@ -60,13 +60,16 @@ def beat_command(
     the task was cancelled (task-cancelled, exit code 1).
     """
     task = cli.client.tasks.claimed(token)
+    solutions = []
     if done is not None or total is not None or message or blocker:
         if done is None:
             before = cli.client.tasks.progress(task.id) or {}
             done, total = before.get("done", 0), before.get("total") if total is None else total
-        task.progress(done, total, message, blockers=blocker)
+        solutions = task.progress(done, total, message, blockers=blocker)
     task.beat(lease)
-    cli.print({"id": task.id, "held": True}, f"{task.id} is held")
+    advice = {"solutions": [one.to_json() for one in solutions]} if blocker else {}
+    lines = (f"may help: {one.content[:500]}" for one in solutions)
+    cli.print({"id": task.id, "held": True, **advice}, f"{task.id} is held", *lines)
 
 
 @click.command("finish", cls=CLICommand)

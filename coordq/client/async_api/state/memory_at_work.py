@@ -1,0 +1,219 @@
+"""The methods of `client.memory` that are about tasks, agents and plans."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, cast
+
+from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.async_api.concurrency import run_in_thread
+from coordq.client.memory.at_work import (
+    fleet_state,
+    plan_snapshots,
+    recorder_settings,
+    track_records,
+)
+from coordq.client.memory.at_work.assignment import Assignment
+from coordq.client.memory.at_work.task_entries import storable
+from coordq.client.operations import agents
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import CoordqError, ReadOnly, RedisFull
+from coordq.fleet.agents.directory import AgentView, Directory
+from coordq.fleet.agents.track_record import TrackRecord
+from coordq.names import check_name
+from coordq.number_validation import whole
+from coordq.state.memory import calls, validation
+from coordq.state.memory.entry import AddedEntry, MemoryEntry
+from coordq.state.memory.event_rule import TASK_EVENT_TAG, EventRule, make_rule
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.state.memory import AsyncMemoryAPI
+
+_LESSON_TYPES: Final = ("procedural", "semantic", "refinement_trace", "expert_consensus")
+_CANDIDATES: Final = 50
+
+_log = logging.getLogger("coordq")
+
+
+class AsyncMemoryAtWork(AsyncAPIBase):
+    """The base of the memory's API: what it knows without any `add`, and how work uses it."""
+
+    _memory_namespace: str
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        super().__init__(engine)
+        self._directory = Directory()
+
+    @property
+    def _memory(self) -> AsyncMemoryAPI:
+        return cast("AsyncMemoryAPI", self)
+
+    async def assignments(self, agent: str = "", *, limit: int = 100) -> list[Assignment]:
+        """Returns the running tasks, each with its agent, progress and blockers.
+
+        agent: only those of this one. limit: 1 to 10,000.
+        """
+        whole("limit", limit, 1, fleet_state.RUNNING_MAX)
+        name = "" if agent == "" else check_name("agent", agent)
+        return await self._run(
+            fleet_state.assignments(self._namespace, self._shards, self._directory, name, limit)
+        )
+
+    async def free_agents(
+        self, task: str = "", *, role: str = "", capabilities: Collection[str] = ()
+    ) -> list[AgentView]:
+        """Returns the online agents that have room for a task, least busy first.
+
+        The conditions are those of `client.agents.find`; loads are a few seconds old. An agent
+        outside workers must be registered, and hold fewer claims than its max_concurrency, or none.
+        """
+        query = agents.make_query(task=task, role=role, capabilities=capabilities)
+        return await self._run(fleet_state.free_agents(self._shards, self._directory, query))
+
+    async def past_work(self, text: str = "", *, limit: int = 10) -> list[MemoryEntry]:
+        """Returns what happened to tasks: the best match of `text` first, then the latest.
+
+        These are the events that rules have kept, and of each shard the last 200 tasks that
+        succeeded and that failed, while their records exist. The id of such a one is the task's.
+        `data` has task_id, task, queue, event, agent and at_ms.
+        """
+        kept = await self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
+        ended = await self._run(fleet_state.ended_tasks(self._shards, self._directory))
+        return fleet_state.merge_past_work(text, kept, ended)[:limit]
+
+    async def track_records(self) -> list[TrackRecord]:
+        """Returns how the last 32 runs of each agent at each task ended, by agent and task.
+
+        The leader keeps them once the memory has an entry, a rule or a head start. Until then they
+        are taken from the last few hundred events.
+        """
+        await self._run(agents.update_directory(self._directory))
+        found = await self._run(
+            track_records.read_records(self._namespace, self._shards, self._directory)
+        )
+        return sorted(found, key=lambda one: (one.agent, one.task))
+
+    async def plan_snapshots(self, plan: str, *, limit: int = 10) -> list[MemoryEntry]:
+        """Returns earlier states of a plan, the latest first, also after the plan was deleted.
+
+        The leader takes one of each changed plan every ten minutes. `data["items"]` has title,
+        status, assignee and progress by id; `data["left_out"]` counts the items beyond 256 KB.
+        """
+        view = self._memory.using(plan_snapshots.NAMESPACE)
+        found = await view.search(tags=[plan_snapshots.tag_of(plan)], limit=1000, count_use=False)
+        return sorted(found, key=lambda entry: -entry.created_us)[: whole("limit", limit, 1, 1000)]
+
+    async def snapshot_plan(self, plan: str) -> AddedEntry:
+        """Takes a snapshot of a plan now; see `plan_snapshots`. Raises PlanNotFound."""
+        make_entry = await self._run(plan_snapshots.load(self._namespace, self._shards, plan))
+        return await self._engine.run(calls.add(await run_in_thread(make_entry)))
+
+    async def add_solution(
+        self, blocker: str, solution: str, *, importance: float = 0.7, scope: str | None = None
+    ) -> AddedEntry:
+        """Remembers what helped against a blocker, as a `procedural` entry tagged `solution`."""
+        validation.check_text("blocker", blocker)
+        validation.check_text("solution", solution)
+        return await self._memory.add(
+            solution, "procedural", importance, ["solution"], scope, data={"blocker": blocker}
+        )
+
+    async def solutions(self, blocker: str, *, limit: int = 3) -> list[MemoryEntry]:
+        """Returns up to `limit` (1 to 50) entries that may help against a blocker, best first.
+
+        Any lasting entry may, but for the events of tasks and the traces of failed attempts.
+        """
+        validation.check_text("blocker", blocker)
+        whole("limit", limit, 1, _CANDIDATES)
+        helpful: dict[str, MemoryEntry] = {}
+        # Many failures of one kind can push its solution out of the first search.
+        for types in (("episodic", *_LESSON_TYPES), _LESSON_TYPES):
+            found = await self._memory.search(blocker, types, limit=_CANDIDATES, count_use=False)
+            helpful |= {
+                entry.id: entry
+                for entry in found
+                if TASK_EVENT_TAG not in entry.tags and entry.data.get("success") is not False
+            }
+            if len(helpful) >= limit or len(found) < _CANDIDATES:
+                break
+        best = list(helpful.values())[:limit]
+        with suppress(RedisFull, ReadOnly):
+            return await self._engine.run(calls.use(best, limit, count=True)) if best else []
+        return best
+
+    async def for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
+        """Returns the `solutions` of each blocker, for contexts and claims.
+
+        An error is logged and ends the search: a task must not fail for lack of advice.
+        """
+        found: dict[str, MemoryEntry] = {}
+        try:
+            for blocker in filter(str.strip, map(storable, blockers)):
+                found |= {entry.id: entry for entry in await self.solutions(blocker)}
+        except CoordqError as error:
+            _log.warning("the memory was not searched for solutions: %s", error)
+        return list(found.values())
+
+    async def set_rule(
+        self,
+        name: str,
+        events: Collection[str] = ("failed",),
+        *,
+        task: str = "*",
+        queue: str = "*",
+        importance: float = 0.3,
+        tags: Iterable[str] = (),
+        scope: str = "global",
+        payloads: bool = False,
+    ) -> EventRule:
+        """Has the leader keep events of tasks from now on, as episodic entries of this namespace.
+
+        Each event is kept once, by the first rule in the order of names that matches. Its entry has
+        the tags `task-event` and the event's kind. A rule of the same name is replaced.
+
+        events: of running, succeeded, failed, retrying, cancelled, skipped, released, crashed,
+            lease-expired, approved, rejected and requeued.
+        task, queue: names, in which * stands for any text.
+        scope: as for `add`; "agent" is the one that ran the task, and events without one are left.
+        payloads: also keeps the first 500 characters of arguments and result, which may be secret.
+
+        Raises Refused beyond 100 rules.
+        """
+        rule = make_rule(
+            name,
+            events=events,
+            task=task,
+            queue=queue,
+            importance=importance,
+            tags=tags,
+            scope=scope,
+            namespace=self._memory_namespace,
+            payloads=payloads,
+        )
+        return await self._engine.run(recorder_settings.set_rule(rule))
+
+    async def rules(self) -> list[EventRule]:
+        """Returns the rules of all namespaces of the memory, by name."""
+        return [
+            rule for _, rule in (await self._engine.run(recorder_settings.get_settings())).rules
+        ]
+
+    async def delete_rule(self, name: str) -> bool:
+        """Deletes a rule; its entries stay. Returns whether it existed."""
+        call = recorder_settings.delete_rule(name)
+        existed = name in {rule.name for rule in await self.rules()}
+        await self._engine.run(call)
+        return existed
+
+    async def prefer_better_agents(self, head_start: float = 0.5) -> None:
+        """Gives idle agents with a clearly better track record at similar tasks the first claim.
+
+        head_start: for so many seconds, at most 10, worse agents leave a new task to them; after
+            that anybody takes it. 0 ends the preference within ten seconds.
+
+        It holds for workers and for `client.tasks.claim`, while a supervisor leads. An agent with
+        fewer than three such runs, or with none in the last ten minutes, leaves nothing to others.
+        """
+        await self._engine.run(recorder_settings.set_head_start(head_start))

@@ -1,0 +1,1 @@
+"""What joins memory with tasks, agents and plans."""

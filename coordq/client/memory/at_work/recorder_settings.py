@@ -1,0 +1,80 @@
+"""Reads and changes what the leader records: rules for events, and the preference at claims."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq.engine.call import Call
+from coordq.errors import InvalidOption, Refused
+from coordq.json_fields import read_json
+from coordq.names import check_name
+from coordq.number_validation import is_number
+from coordq.stored_data import count_or_zero, read_each, read_ms
+
+if TYPE_CHECKING:
+    from coordq.state.memory.event_rule import EventRule
+
+HEAD_START_MAX_S: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class RecorderSettings:
+    """What is recorded, and how far that has come."""
+
+    rules: list[tuple[int, EventRule]]
+    """By name, each with the time in milliseconds from which it holds."""
+    head_start_ms: int
+    cursors: dict[bytes, bytes]
+    """By shard, the position of the last event that was recorded."""
+    active: bool
+    """Whether the fleet uses memory: it has an entry, a rule or a head start."""
+    now_ms: int
+
+
+def get_settings() -> Call[RecorderSettings]:
+    """Reads the settings. A damaged rule is logged and left out."""
+
+    def read(reply: Any) -> RecorderSettings:
+        fields, cursors = (dict(zip(flat[::2], flat[1::2], strict=True)) for flat in reply[:2])
+        active = bool(fields or reply[2])
+        head_start_ms = count_or_zero(fields.pop(b"head-start", b"").partition(b" ")[2])
+        rules = read_each("memory rule", _read_rule, sorted(fields.items()))
+        return RecorderSettings(rules, head_start_ms, cursors, active, reply[3])
+
+    return Call("recorder/get_settings", 0, (), read)
+
+
+def _read_rule(_: bytes, value: bytes) -> tuple[int, EventRule]:
+    from coordq.state.memory.event_rule import make_rule
+
+    since, _, text = value.partition(b" ")
+    return read_ms(since), make_rule(**read_json(text))
+
+
+def set_rule(rule: EventRule) -> Call[EventRule]:
+    """Stores a rule. The reply raises Refused when there are too many."""
+
+    def read(stored: int) -> EventRule:
+        if not stored:
+            raise Refused(f"Rule {rule.name!r} was not set, as there are 100 rules: delete one.")
+        return rule
+
+    return Call("recorder/configure", 0, (f"rule:{rule.name}", json.dumps(rule.to_json())), read)
+
+
+def delete_rule(name: str) -> Call[bool]:
+    """Deletes a rule, if it exists. Raises InvalidName."""
+    return Call("recorder/configure", 0, (f"rule:{check_name('rule', name)}", ""), bool)
+
+
+def set_head_start(seconds: float) -> Call[bool]:
+    """Sets the head start of better agents; 0 ends it. Raises InvalidOption."""
+    if not is_number(seconds) or not 0 <= seconds <= HEAD_START_MAX_S:
+        raise InvalidOption(
+            f"head_start={seconds!r}: give seconds from 0 to {HEAD_START_MAX_S}.",
+            option="head_start",
+        )
+    return Call("recorder/configure", 0, ("head-start", math.ceil(seconds * 1000) or ""), bool)

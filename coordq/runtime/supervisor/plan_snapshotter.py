@@ -1,0 +1,57 @@
+"""Keeps a snapshot of each plan that has changed in memory, every ten minutes."""
+
+from __future__ import annotations
+
+import asyncio
+from importlib.util import find_spec
+from typing import ClassVar, Final
+
+from coordq.client.memory.at_work.recorder_settings import get_settings
+from coordq.client.operations.run_operation import run_operation_async
+from coordq.errors import PlanNotFound
+from coordq.runtime.supervisor.leader_service import LeaderService
+from coordq.runtime.supervisor.term import LeadershipTerm
+from coordq.stored_data import READ_ERRORS, count_or_zero, log_unreadable
+
+EVERY_MS: Final = 600_000
+CHECK_S: Final = 60.0
+
+
+class PlanSnapshotter(LeaderService):
+    """Takes the snapshots. Its cursor, `plans`, is the time at which its last round began."""
+
+    name: ClassVar[str] = "plan-snapshotter"
+
+    async def run_once(self, term: LeadershipTerm) -> float:
+        """Take the snapshots that are due; none without the extra `plans`."""
+        if find_spec("loro") is None:
+            return CHECK_S
+        from coordq.client.plans.operations import list_plans
+
+        settings = await term.run(get_settings())
+        cursor = settings.cursors.get(b"plans", b"")
+        since_ms = count_or_zero(cursor)
+        if since_ms > settings.now_ms:
+            since_ms = 0
+        if settings.now_ms - since_ms >= EVERY_MS:
+            plans = await run_operation_async(term.engine, list_plans(term.shards))
+            if changed := [plan.name for plan in plans if plan.updated_ms >= since_ms]:
+                await self._take(term, changed, cursor, settings.now_ms)
+        return CHECK_S
+
+    async def _take(self, term: LeadershipTerm, plans: list[str], cursor: bytes, ms: int) -> None:
+        from coordq.client.memory.at_work.event_recorder import record
+        from coordq.client.memory.at_work.plan_snapshots import load
+
+        for name in plans:
+            try:
+                loading = load(term.engine.namespace, term.shards, name)
+                entry = await asyncio.to_thread(await run_operation_async(term.engine, loading))
+            except PlanNotFound:
+                continue
+            except READ_ERRORS as error:
+                log_unreadable("plan", name, error)
+                continue
+            await term.run(record(term.epoch, "plans", (cursor, cursor), (), [entry]))
+            self.counts["snapshots"] += 1
+        await term.run(record(term.epoch, "plans", (cursor, b"%d" % ms), (), ()))

@@ -1,0 +1,78 @@
+--[[
+lib/memory_add: stores one entry; it is the end of a script or function. Needs lib/memory.
+
+`args` holds the arguments of memory/add, and it returns what that script returns.
+]]
+local root, nonce, id, body, old_id = memory.root, args[1], args[2], args[3], args[10]
+local key, ttl_ms = root .. 'entry:' .. id, tonumber(args[9])
+local state, stored = memory.live(id), memory.row(id)[3]
+
+local function total_bytes()
+  local total = tonumber(redis.call('HGET', root .. 'totals', 'bytes') or 0) or 0
+  return total < 2 ^ 40 and total or 0 -- a damaged counter must not stop all adds
+end
+
+local function reply(new)
+  local warm = redis.call('ZCARD', root .. 'warm')
+  return { 'ok', new, state and memory.encode(state) or '', stored ~= body and stored or '', warm, total_bytes() }
+end
+
+local earlier = memory.earlier_result(nonce)
+if earlier then return reply(earlier) end
+
+local old = old_id ~= '' and memory.live(old_id)
+if old_id ~= '' and not old then return { 'missing' } end
+if old and old.superseded_by ~= '' and old.superseded_by ~= id then return { 'superseded', old.superseded_by } end
+
+-- A full Redis refuses only the first write of a script, so that one must need memory.
+redis.call('HSETNX', root .. 'totals', 'bytes', 0)
+memory.expire(10)
+
+local new = state and 0 or 1
+if not state then
+  if redis.call('HEXISTS', root .. 'known', id) == 1 then memory.delete(id) end
+  local created_us = math.max(now_us, memory.forgotten(id) + 1)
+  state = {
+    version = created_us - 1, created_us = created_us, count = 0, uses = 0, expires_ms = now, bytes = 0,
+    importance = args[7], namespace = args[4], scope = args[5], type = args[6], superseded_by = '', tags = '',
+  }
+end
+
+local tags, seen = {}, {}
+for tag in string.gmatch(state.tags .. ',' .. args[8], '[^,]+') do
+  if not seen[tag] then seen[tag], tags[#tags + 1] = true, tag end
+end
+if #tags > tonumber(args[13]) then return { 'tags' } end
+
+local tier = ttl_ms > 0 and state.expires_ms > 0 and 'hot' or 'warm'
+local bytes = stored == '' and #body or #stored
+if tier ~= state.tier then
+  local too_many = redis.call('ZCARD', root .. tier) >= tonumber(args[11])
+  if too_many or total_bytes() - state.bytes + bytes > tonumber(args[12]) then return { 'full', tier } end
+end
+
+if stored == '' then
+  redis.call('UNLINK', key)
+  redis.call('HSET', key, 'body', body)
+end
+if tier == 'hot' then
+  state.expires_ms = math.max(state.expires_ms, now + ttl_ms)
+  redis.call('PEXPIREAT', key, memory.whole(state.expires_ms))
+  redis.call('ZADD', root .. 'hot', memory.whole(state.expires_ms), id)
+else
+  state.expires_ms = 0
+  redis.call('PERSIST', key)
+  redis.call('ZREM', root .. 'hot', id)
+  redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
+end
+redis.call('ZADD', root .. 'indexed', 0, id)
+if tonumber(args[7]) > tonumber(state.importance) then state.importance = args[7] end
+state.tier, state.bytes, state.tags = tier, bytes, table.concat(tags, ',')
+state.count, state.used_ms = state.count + 1, now
+if old and old.superseded_by == '' then
+  old.superseded_by, state.superseded_by = id, ''
+  memory.update(old_id, old)
+end
+memory.update(id, state)
+memory.keep_result(nonce, new)
+return reply(new)

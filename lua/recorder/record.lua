@@ -1,0 +1,50 @@
+--[[
+recorder/record: stores the entries and runs of some events, and moves the cursor past them; shard 0 only.
+
+All is one step, and only from the position that the caller has read, so no event is recorded twice or left out.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  epoch     the leader's
+ARGV[2]  shard     whose events these are | "plans" for snapshots of plans
+ARGV[3]  after     the cursor as the caller has read it; "" if there was none
+ARGV[4]  upto      the position of the last of these events
+ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
+ARGV[6]  entries   JSON: for each entry the arguments of memory/add, as texts
+
+Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
+]]
+--- @include lib/clock
+--- @include lib/epoch
+--- @include lib/memory
+local RUNS_KEPT, RECORDS_MAX = 32, 2000
+local cursors = KEYS[1] .. 'recorder:cursors'
+local records, times = KEYS[1] .. 'track-records', KEYS[1] .. 'track-records:times'
+local refused = stale_epoch_error(ARGV[1])
+if refused then return refused end
+if (redis.call('HGET', cursors, ARGV[2]) or '') ~= ARGV[3] then return 'moved' end
+
+local function add_entry(args)
+--- @include lib/memory_add
+end
+
+local entries = cjson.decode(ARGV[6])
+if entries[1] then
+  local bytes = tonumber(redis.call('HGET', memory.root .. 'totals', 'bytes') or 0) or 0
+  bytes = (bytes < 2 ^ 40 and bytes or 0) + #ARGV[6] -- a damaged counter is 0, as in lib/memory_add
+  local warm = redis.call('ZCARD', memory.root .. 'warm') + #entries
+  if warm > tonumber(entries[1][11]) or bytes > tonumber(entries[1][12]) then return 'full' end
+end
+-- fails here if somebody else's data is in the way, and not half-way
+redis.call('HLEN', records)
+redis.call('ZCARD', times)
+
+for _, args in ipairs(entries) do add_entry(args) end
+for field, ms, outcomes in string.gmatch(ARGV[5], '(%S+ %S+) (%d+) ([sf]+)') do
+  local before = string.match(redis.call('HGET', records, field) or '', '^%d+ ([sf]+)$') or ''
+  redis.call('HSET', records, field, ms .. ' ' .. string.sub(before .. outcomes, -RUNS_KEPT))
+  redis.call('ZADD', times, ms, field)
+  if redis.call('ZCARD', times) > RECORDS_MAX then redis.call('HDEL', records, redis.call('ZPOPMIN', times)[1]) end
+end
+redis.call('HSET', cursors, ARGV[2], ARGV[4])
+return 'ok'

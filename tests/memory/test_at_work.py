@@ -1,0 +1,146 @@
+"""The memory answers for tasks, agents and plans, and helps agents that are blocked."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+import coordq
+from benchmarks.state import end_to_end
+from coordq import Client
+from coordq.interfaces.cli.root import cli
+from coordq.runtime.supervisor.plan_snapshotter import PlanSnapshotter
+from coordq.testing import InProcessWorker
+from tests.memory.at_work_support import claim, record_all, root, run, run_round
+from tests.memory.at_work_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
+from tests.waiting import wait_until
+
+pytestmark = pytest.mark.live
+
+
+def test_it_knows_the_present_and_the_past_without_any_add(client: Client) -> None:
+    """No supervisor runs, and nothing is copied into the memory."""
+    for agent in ("ada", "bob"):
+        client.agents.register(agent, ttl=600)
+    _, failed = run(client, "bob", "deploy", "sf")
+    client.tasks.enqueue("review")
+    claim(client, "ada").progress(1, 4)
+    memory = client.memory
+
+    (running,) = memory.assignments()
+    assert (running.task, running.agent) == ("review", "ada")
+    assert running.to_json()["progress"]["fraction"] == 0.25
+    assert memory.assignments("bob") == []
+    assert [view.name for view in memory.free_agents()] == ["bob"]
+    assert [(one.id, one.author) for one in memory.past_work("full cache")] == [(failed, "bob")]
+    assert len(memory.past_work()) == 2
+    assert memory.namespaces() == {}
+
+
+def test_past_work_outlives_the_task_by_a_rule(client: Client) -> None:
+    """While both exist, record and entry are one answer."""
+    client.memory.set_rule("all", ["succeeded"], payloads=True)
+    (task_id,) = run(client, "bob", "deploy", "s")
+    record_all(client)
+    (before,) = client.memory.past_work("shipped")
+    client.engine.execute(0, "DEL", f"{root(client)}t:{task_id}")
+
+    assert [one.id for one in client.memory.past_work("shipped")] == [before.id]
+
+
+def test_snapshots_outlive_their_plan(client: Client) -> None:
+    """The leader takes one, and the next leader no second one within ten minutes."""
+    with client.plans.open("release", me="ada") as plan:
+        plan.add("docs", title="Write the guide")
+        plan.sync()
+        run_round(client, PlanSnapshotter())
+        plan["docs"].update(status="done")
+        plan.sync()
+    run_round(client, PlanSnapshotter())
+    assert client.memory.snapshot_plan("release").new
+    client.plans.delete("release")
+
+    found = client.memory.plan_snapshots("release")
+    assert [one.data["items"]["docs"]["status"] for one in found] == ["done", "todo"]
+    assert client.memory.search("release") == []
+
+
+def test_a_blocked_claim_gets_solutions_and_not_failures(client: Client) -> None:
+    """Sixty failures fit the blocker as well, and so does another agent's own note."""
+    solution = client.memory.add_solution("no space in the build cache", "Run prune first")
+    client.memory.add("the cache is full", scope="agent:bob")
+    client.memory.trace("t", ["the cache is full"], "red", success=False, duration_ms=1)
+    for number in range(60):
+        client.memory.add(f"the cache is full {number}", tags=["task-event"])
+    client.tasks.enqueue("deploy")
+    task = claim(client, "ada")
+
+    assert task.progress(1, 2) == []
+    assert [one.id for one in task.blocked("the cache is full", "")] == [solution.id]
+    progress = client.memory.assignments()[0].progress
+    assert progress
+    assert (progress.done, progress.blockers[0]) == (1, "the cache is full")
+
+
+def test_handlers_have_their_own_scope_and_get_solutions(client: Client) -> None:
+    """A sync handler finds what an async one of its agent has noted; others do not."""
+    agent = coordq.Agent("deployer")
+
+    @agent.task
+    async def learn(ctx: coordq.Context) -> int:
+        await ctx.memory.add_solution("cache is full", "Prune it", scope="agent")
+        return len(await ctx.blocked("full cache"))
+
+    @agent.task
+    def deploy(ctx: coordq.Context[Client]) -> list[Any]:
+        ctx.progress(3, 4)
+        (hint,) = ctx.blocked("full cache")
+        (own,) = wait_until(
+            lambda: [
+                one
+                for one in ctx.memory.assignments("deployer")
+                if one.progress and one.progress.blockers
+            ]
+        )
+        return [hint.content, hint.author, own.progress.done]
+
+    with InProcessWorker(client, agent):
+        assert client.tasks.enqueue("learn").result(60) == 1
+        assert client.tasks.enqueue("deploy").result(60) == ["Prune it", "deployer", 3]
+    assert client.memory.solutions("full cache") == []
+
+
+def test_the_commands_answer_as_text_and_as_json(client: Client, redis_url: str) -> None:
+    """Each one shows what the client would return."""
+    client.agents.register("bob", ttl=600)
+    client.plans.open("release", me="ada").close()
+    run(client, "bob", "deploy", "f")
+    client.tasks.enqueue("review")
+    for line, expected in {
+        "memory add-solution quota wait": "",
+        "memory solutions quota": "wait",
+        f"beat {claim(client, 'ada').token} --blocker quota": "wait",
+        "memory assignments": "quota",
+        "memory free-agents": "bob",
+        "memory past-work cache": "deploy",
+        "memory track-records": "bob",
+        "agent recommend --similar-to deploy_web": "similar",
+        "memory plan-snapshots release --take": "release",
+        "memory set-rule bad --event retrying": "bad",
+        "memory rules": "retrying",
+        "memory delete-rule bad": "bad",
+        "memory prefer-better-agents": "0.5",
+    }.items():
+        for form in ([], ["--json"]):
+            url = f"{redis_url}?ns={client.namespace}"
+            done = CliRunner().invoke(cli, ["--url", url, *line.split(), *form])
+            assert (done.exit_code, expected in done.output) == (0, True), (line, done.output)
+
+
+def test_the_end_to_end_benchmark_runs(redis_url: str, namespace: str) -> None:
+    """It checks by itself that a second client sees every step."""
+    figures = end_to_end.measure(f"{redis_url}?ns={namespace}", tasks=3, entries=2)
+
+    assert figures[f"{end_to_end.TITLE}, p95, ms"] > 0
