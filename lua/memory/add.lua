@@ -28,5 +28,5 @@ Returns  {'ok', new, state, body, warm, bytes}
 ]]
 --- @include lib/clock
 --- @include lib/memory
-local args = ARGV
+local args = { unpack(ARGV, 1, #ARGV) }
 --- @include lib/memory_add

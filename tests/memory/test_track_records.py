@@ -41,7 +41,8 @@ def ask_in_vain(client: Client, agent: str, **options: Any) -> None:
 
 @pytest.mark.parametrize("source", ["events", "leader"])
 def test_recommendations_count_similar_tasks_and_say_so(client: Client, source: str) -> None:
-    """Nobody has run these two tasks yet."""
+    """Nobody has run these two tasks yet. Eight runs outweigh any difference in speed."""
+    build_records(client)
     build_records(client)
     for agent in ("ada", "bob", "new"):
         client.agents.register(agent, tasks=["deploy_web"], ttl=600)
@@ -52,7 +53,7 @@ def test_recommendations_count_similar_tasks_and_say_so(client: Client, source: 
 
     best = client.agents.recommend("deploy_web")[0]
     assert best.agent.name == "ada"
-    assert "at similar tasks (deploy_api) it succeeded in 4 of its last 4" in best.reasons
+    assert "at similar tasks (deploy_api) it succeeded in 8 of its last 8" in best.reasons
     assert client.agents.recommend(similar_to="review_docs")[0].agent.name == "bob"
 
 

@@ -8,7 +8,7 @@ The score is the weighted sum of four parts, each from 0 to 1:
     speed    0.15   its speed relative to the fastest candidate; 0.5 when unknown
 
 For an agent that has run similar tasks, `success` is its rate at those, and the lower bound counts
-like three more runs; see `track_record.py`.
+like one more run; see `track_record.py`.
 
 Agents with an open circuit breaker are left out; the score of a half-open one is halved.
 """

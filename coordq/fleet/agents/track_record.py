@@ -46,8 +46,8 @@ class Experience:
     runs: float
 
     def adjust(self, prior: float) -> float:
-        """Returns the success rate at these tasks; `prior` counts like three more runs."""
-        return (self.succeeded + RUNS_MIN * prior) / (self.runs + RUNS_MIN)
+        """Returns the success rate at these tasks; `prior` counts like one more run."""
+        return (self.succeeded + prior) / (self.runs + 1)
 
     def describe(self) -> str:
         """Returns the reason that a recommendation gives."""
