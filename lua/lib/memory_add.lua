@@ -70,8 +70,10 @@ if tonumber(args[7]) > tonumber(state.importance) then state.importance = args[7
 state.tier, state.bytes, state.tags = tier, bytes, table.concat(tags, ',')
 state.count, state.used_ms = state.count + 1, now
 if old and old.superseded_by == '' then
+  if state.superseded_by ~= '' then memory.unmerge(id) end
   old.superseded_by, state.superseded_by = id, ''
   memory.update(old_id, old)
+  memory.review(old_id, old)
 end
 memory.update(id, state)
 memory.keep_result(nonce, new)

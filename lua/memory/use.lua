@@ -26,6 +26,7 @@ for at = 4, #ARGV, 3 do
       if counts then
         state.uses, state.used_ms = state.uses + 1, now
         memory.write(id, state)
+        memory.review(id, state)
         redis.call('ZADD', memory.root .. 'warm', 'XX', memory.whole(now_us), id)
       end
       rows[#rows + 1] = { id, memory.encode(state) }

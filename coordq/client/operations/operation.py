@@ -30,7 +30,7 @@ class RedisCommand:
 
 @dataclass(frozen=True, slots=True)
 class StoreCommand:
-    """A call to the consensus store."""
+    """A call to the consensus store, or to the cold store of the memory."""
 
     run: Callable[[], Any]
     """For `run_operation_async` it returns an awaitable."""

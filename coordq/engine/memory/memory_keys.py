@@ -44,10 +44,30 @@ def memory_counts(root: str) -> str:
 
 
 def memory_totals(root: str) -> str:
-    """The `bytes` of all hot and warm memory entries: HASH."""
+    """The `bytes` of hot and warm memory, entries `dropped`, the `embedder` of cold ones: HASH."""
     return f"{root}memory:totals"
 
 
 def memory_nonces(root: str) -> str:
     """Recent calls to the memory, so that a repeat has no effect: ZSET, capped."""
     return f"{root}memory:nonces"
+
+
+def memory_store(root: str) -> str:
+    """The fleet's cold store: HASH of `identity`, `shown` and `restore_after`."""
+    return f"{root}memory:store"
+
+
+def memory_review(root: str) -> str:
+    """Cold memory entries that were used or superseded, for the leader: ZSET, capped."""
+    return f"{root}memory:review"
+
+
+def memory_merged(root: str) -> str:
+    """Memory entries that were merged: HASH from each id to the next of its group."""
+    return f"{root}memory:merged"
+
+
+def memory_moving(root: str) -> str:
+    """A client is making warm memory entries cold: STRING, expires."""
+    return f"{root}memory:moving"

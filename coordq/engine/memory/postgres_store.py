@@ -131,6 +131,7 @@ class PostgresStore:
         self._timeout_s = timeout_s
         self._pid = os.getpid()
         self._lock = threading.Lock()
+        self._failure: tuple[float, str] = (-math.inf, "")
         self._connection: _PostgresConnection | None = None
 
     def identity(self) -> str:
@@ -193,26 +194,29 @@ class PostgresStore:
         self._connection = None
 
     def _run(self, work: Callable[[_PostgresConnection], T], *, writes: bool = False) -> T:
-        """Runs a transaction; again if the server had closed an old connection."""
+        """Runs a transaction; again if the server had closed an old connection.
+
+        Threads that waited during a failure share it, so that timeouts do not add up.
+        """
         self._check_fork()
+        began = clock.monotonic()
         with self._lock:
-            while True:
+            while self._failure[0] < began:
                 old = self._connection
                 try:
                     return self._transaction(work, writes=writes)
                 except (psycopg.Error, OSError) as error:
-                    was_closed = old is not None and old.broken
+                    if old is None or not old.broken:
+                        self._failure = (clock.monotonic(), str(error).partition("\n")[0])
                     self._disconnect()
-                    if not was_closed:
-                        reason = str(error).partition("\n")[0]
-                        raise ColdStoreUnreachable(
-                            f"The Postgres store {self.shown} cannot be used: {reason}. Check the "
-                            "server, the login, and that it has pgvector 0.8 or newer.",
-                            store=self.shown,
-                        ) from None
                 except BaseException:
                     self._disconnect()
                     raise
+        raise ColdStoreUnreachable(
+            f"The Postgres store {self.shown} cannot be used: {self._failure[1]}. Check the "
+            "server, the login, and that it has pgvector 0.8 or newer.",
+            store=self.shown,
+        )
 
     def _transaction(self, work: Callable[[_PostgresConnection], T], *, writes: bool) -> T:
         db = self._connection or self._connect()

@@ -26,8 +26,10 @@ from coordq.errors import ColdStoreUnreachable, InvalidSetting
 
 IN_MEMORY: Final = ":memory:"
 BUSY_TIMEOUT_S: Final = 5.0
-NO_FULL_TEXT: Final = "This Python's SQLite has no full-text search (FTS5), which memory needs."
-GET_FULL_TEXT: Final = "Use a Python from python.org, uv or your system's packages."
+NO_FULL_TEXT: Final = (
+    "This Python's SQLite has no full-text search (FTS5), which memory needs. "
+    "Use a Python from python.org, uv or your system's packages."
+)
 _SEPARATOR: Final = "\x1f"
 
 # Filters read only `entries`, so all that is long lies in other tables.
@@ -221,7 +223,7 @@ class SQLiteStore:
 
 def _connect(path: str) -> sqlite3.Connection:
     if not has_full_text():
-        raise InvalidSetting(f"{NO_FULL_TEXT} {GET_FULL_TEXT}", sqlite=sqlite3.sqlite_version)
+        raise InvalidSetting(NO_FULL_TEXT, sqlite=sqlite3.sqlite_version)
     is_new = path != IN_MEMORY and not Path(path).exists()
     db = sqlite3.connect(path, BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)
     try:

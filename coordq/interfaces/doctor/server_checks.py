@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Final
 from coordq.clock import monotonic, now_ms
 from coordq.durations import format_duration
 from coordq.errors import CoordqError
-from coordq.interfaces.doctor import fleet_checks, gossip_checks, judge_checks, task_checks
+from coordq.interfaces.doctor import (
+    fleet_checks,
+    gossip_checks,
+    judge_checks,
+    memory_checks,
+    task_checks,
+)
 from coordq.interfaces.doctor.finding import DoctorFinding, Grade, finding
 from coordq.interfaces.views.text_format import format_number, format_size, one_line
 from coordq.wording import pluralize
@@ -281,6 +287,8 @@ CHECKS: Final = {
     "read-only": fleet_checks.check_read_only,
     "gossip": gossip_checks.check_gossip,
     "judges": judge_checks.check_judges,
+    "sqlite": memory_checks.check_sqlite,
+    "cold-store": memory_checks.check_cold_store,
     "queues": _check_queues,
     "tasks": task_checks.check_tasks,
     "schedules": task_checks.check_schedules,

@@ -8,6 +8,7 @@ from coordq.runtime.supervisor.auditor import Auditor
 from coordq.runtime.supervisor.bus_janitor import BusJanitor
 from coordq.runtime.supervisor.janitor import Janitor
 from coordq.runtime.supervisor.leader_service import LeaderService
+from coordq.runtime.supervisor.memory_janitor import MemoryJanitor
 from coordq.runtime.supervisor.metrics_aggregator import MetricsAggregator
 from coordq.runtime.supervisor.plan_snapshotter import PlanSnapshotter
 from coordq.runtime.supervisor.promoter import Promoter
@@ -35,6 +36,7 @@ def services(
         MetricsAggregator(),
         StuckFlowDetector(settings),
         BusJanitor(),
+        MemoryJanitor(),
         AgentMonitor(),
         TopologyReconciler(),
         WorkRecorder(),

@@ -15,17 +15,20 @@ from coordq.client.async_api.concurrency import per_loop, run_in_thread
 from coordq.client.async_api.state.memory_at_work import AsyncMemoryAtWork
 from coordq.client.async_api.state.memory_index import AsyncMemoryIndex
 from coordq.client.memory import operations
+from coordq.client.memory.cold_tier import ColdTier
 from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import LIMIT_MAX, MemorySearch
+from coordq.client.memory.tier_mover import TierMover
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.memory.rows import RowFilter
-from coordq.errors import InvalidMemoryEntry, InvalidOption, ReadOnly, RedisFull
+from coordq.errors import InvalidMemoryEntry, InvalidOption, MemoryFull, ReadOnly, RedisFull
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.similarity.embedder import Embedding
 from coordq.state.memory import calls, records, validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry, MemoryStats, new_entry
 from coordq.state.memory.records import ConsensusRecord, ExpertVote
+from coordq.state.memory.retention import TierExplanation
 from coordq.state.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
 
 EMBED_S: Final = 0.25
@@ -41,6 +44,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
         self._index = per_loop(lambda: AsyncMemoryIndex(engine))
+        self._cold = ColdTier(engine.address, run_in_thread)
+        self._mover = TierMover(self._cold)
         self._embedder = MemoryEmbedder()
         self._memory_namespace = "default"
         self._agent: str | None = None
@@ -108,24 +113,43 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def _store(
         self, entry: MemoryEntry, ttl: float | timedelta | None, supersedes: str = ""
     ) -> AddedEntry:
-        return await self._engine.run(calls.add(entry, ttl=ttl, supersedes=supersedes))
+        call = calls.add(entry, ttl=ttl, supersedes=supersedes)
+        try:
+            added = await self._engine.run(call)
+        except MemoryFull:
+            await self._run(self._mover.make_room())
+            added = await self._engine.run(call)
+        if self._mover.is_overdue(added):
+            await self._run(self._mover.make_room())
+        return added
 
     async def get(self, entry_id: str, /) -> MemoryEntry:
         """Returns an entry of any tier, scope and namespace, also a superseded one.
 
-        This does not count as a use. Raises EntryNotFound.
+        This does not count as a use. Raises EntryNotFound, ColdStoreUnreachable, WrongColdStore.
         """
         found = await self._engine.run(calls.read([validation.check_id(entry_id)]))
-        if not found:
-            raise calls.not_found(entry_id)
-        return found[0].entry
+        return found[0].entry if found else await self._run(self._cold.get(entry_id))
+
+    async def explain(self, entry_id: str, /) -> TierExplanation:
+        """Says why an entry is in its tier, and how strong it is. Raises the errors of `get`."""
+        return await self._run(self._cold.explain(await self.get(entry_id)))
+
+    async def adopt_cold_store(self) -> None:
+        """Makes this client's cold store the fleet's, after the old one is lost.
+
+        Entries in the old store are no longer found. A restored backup of it needs no such call.
+        """
+        await self._run(self._cold.bind(force=True))
 
     async def forget(self, entry_id: str, /) -> bool:
         """Removes an entry from all tiers, for all clients. Returns whether there was one.
 
         Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms.
         """
-        found, _version = await self._run(operations.forget(validation.check_id(entry_id)))
+        found, version = await self._run(operations.forget(validation.check_id(entry_id)))
+        if version:
+            await self._run(self._cold.forget(entry_id, version))
         return found
 
     async def supersede(
@@ -186,6 +210,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         scope: one, several, or "*" for all. Default: "global", and the view's team and agent.
         tiers: which of "hot", "warm" and "cold" are searched.
         count_use: whether the results count as used, which keeps them warm for longer.
+
+        With "cold" it raises ColdStoreUnreachable or WrongColdStore rather than return a part.
         """
         where = replace(
             self._filter(tags, scope),
@@ -206,10 +232,12 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
                 await self._embed_some()
         async with self._index.get().current() as index:
             await run_in_thread(lambda: search.collect(index.stores_of(search.tiers)))
+        if "cold" in search.tiers:
+            await self._run(self._cold.collect(search))
         return await self._run(search.results())
 
     async def embed(self) -> int:
-        """Gives all entries in Redis a vector of this embedder. Returns how many had none.
+        """Gives all entries a vector of this embedder. Returns how many had none.
 
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
@@ -217,6 +245,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         done: set[str] = set()
         if await run_in_thread(self._embedder.load):
             while ids := await self._embed_some() - done:
+                done |= ids
+            while ids := await self._run(self._cold.embed_some(self._embedder)) - done:
                 done |= ids
         return len(done)
 
@@ -298,7 +328,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         """Returns the number of entries in this namespace by tier and type, and how it ranks."""
         counts = await self._run(operations.count_by(self._namespace, self._memory_namespace))
         hot, warm, cold = (counts["tier"].get(tier, 0) for tier in TIERS)
-        return MemoryStats(hot, warm, cold, counts["type"], self._embedder.ranking)
+        store = await self._run(self._cold.describe())
+        return MemoryStats(hot, warm, cold, counts["type"], self._embedder.ranking, store)
 
     async def namespaces(self) -> dict[str, int]:
         """Returns the namespaces of the memory that have entries, and how many."""
@@ -312,6 +343,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def close(self) -> None:
         """Frees the index. The client does this when it closes."""
         await self._index.close()
+        await run_in_thread(self._cold.close)
 
     def _scope(self, scope: object) -> str:
         if scope not in ("agent", "team"):

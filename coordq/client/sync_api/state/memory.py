@@ -14,20 +14,23 @@ from datetime import timedelta
 from typing import Any, Final, Self
 
 from coordq.client.memory import operations
+from coordq.client.memory.cold_tier import ColdTier
 from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import LIMIT_MAX, MemorySearch
+from coordq.client.memory.tier_mover import TierMover
 from coordq.client.sync_api.concurrency import per_loop, run_in_thread
 from coordq.client.sync_api.state.memory_at_work import MemoryAtWork
 from coordq.client.sync_api.state.memory_index import MemoryIndex
 from coordq.engine.memory.rows import RowFilter
 from coordq.engine.sync_engine import Engine
-from coordq.errors import InvalidMemoryEntry, InvalidOption, ReadOnly, RedisFull
+from coordq.errors import InvalidMemoryEntry, InvalidOption, MemoryFull, ReadOnly, RedisFull
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.similarity.embedder import Embedding
 from coordq.state.memory import calls, records, validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry, MemoryStats, new_entry
 from coordq.state.memory.records import ConsensusRecord, ExpertVote
+from coordq.state.memory.retention import TierExplanation
 from coordq.state.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
 
 EMBED_S: Final = 0.25
@@ -43,6 +46,8 @@ class MemoryAPI(MemoryAtWork):
     def __init__(self, engine: Engine) -> None:
         super().__init__(engine)
         self._index = per_loop(lambda: MemoryIndex(engine))
+        self._cold = ColdTier(engine.address, run_in_thread)
+        self._mover = TierMover(self._cold)
         self._embedder = MemoryEmbedder()
         self._memory_namespace = "default"
         self._agent: str | None = None
@@ -110,24 +115,43 @@ class MemoryAPI(MemoryAtWork):
     def _store(
         self, entry: MemoryEntry, ttl: float | timedelta | None, supersedes: str = ""
     ) -> AddedEntry:
-        return self._engine.run(calls.add(entry, ttl=ttl, supersedes=supersedes))
+        call = calls.add(entry, ttl=ttl, supersedes=supersedes)
+        try:
+            added = self._engine.run(call)
+        except MemoryFull:
+            self._run(self._mover.make_room())
+            added = self._engine.run(call)
+        if self._mover.is_overdue(added):
+            self._run(self._mover.make_room())
+        return added
 
     def get(self, entry_id: str, /) -> MemoryEntry:
         """Returns an entry of any tier, scope and namespace, also a superseded one.
 
-        This does not count as a use. Raises EntryNotFound.
+        This does not count as a use. Raises EntryNotFound, ColdStoreUnreachable, WrongColdStore.
         """
         found = self._engine.run(calls.read([validation.check_id(entry_id)]))
-        if not found:
-            raise calls.not_found(entry_id)
-        return found[0].entry
+        return found[0].entry if found else self._run(self._cold.get(entry_id))
+
+    def explain(self, entry_id: str, /) -> TierExplanation:
+        """Says why an entry is in its tier, and how strong it is. Raises the errors of `get`."""
+        return self._run(self._cold.explain(self.get(entry_id)))
+
+    def adopt_cold_store(self) -> None:
+        """Makes this client's cold store the fleet's, after the old one is lost.
+
+        Entries in the old store are no longer found. A restored backup of it needs no such call.
+        """
+        self._run(self._cold.bind(force=True))
 
     def forget(self, entry_id: str, /) -> bool:
         """Removes an entry from all tiers, for all clients. Returns whether there was one.
 
         Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms.
         """
-        found, _version = self._run(operations.forget(validation.check_id(entry_id)))
+        found, version = self._run(operations.forget(validation.check_id(entry_id)))
+        if version:
+            self._run(self._cold.forget(entry_id, version))
         return found
 
     def supersede(
@@ -188,6 +212,8 @@ class MemoryAPI(MemoryAtWork):
         scope: one, several, or "*" for all. Default: "global", and the view's team and agent.
         tiers: which of "hot", "warm" and "cold" are searched.
         count_use: whether the results count as used, which keeps them warm for longer.
+
+        With "cold" it raises ColdStoreUnreachable or WrongColdStore rather than return a part.
         """
         where = replace(
             self._filter(tags, scope),
@@ -208,10 +234,12 @@ class MemoryAPI(MemoryAtWork):
                 self._embed_some()
         with self._index.get().current() as index:
             run_in_thread(lambda: search.collect(index.stores_of(search.tiers)))
+        if "cold" in search.tiers:
+            self._run(self._cold.collect(search))
         return self._run(search.results())
 
     def embed(self) -> int:
-        """Gives all entries in Redis a vector of this embedder. Returns how many had none.
+        """Gives all entries a vector of this embedder. Returns how many had none.
 
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
@@ -219,6 +247,8 @@ class MemoryAPI(MemoryAtWork):
         done: set[str] = set()
         if run_in_thread(self._embedder.load):
             while ids := self._embed_some() - done:
+                done |= ids
+            while ids := self._run(self._cold.embed_some(self._embedder)) - done:
                 done |= ids
         return len(done)
 
@@ -298,7 +328,8 @@ class MemoryAPI(MemoryAtWork):
         """Returns the number of entries in this namespace by tier and type, and how it ranks."""
         counts = self._run(operations.count_by(self._namespace, self._memory_namespace))
         hot, warm, cold = (counts["tier"].get(tier, 0) for tier in TIERS)
-        return MemoryStats(hot, warm, cold, counts["type"], self._embedder.ranking)
+        store = self._run(self._cold.describe())
+        return MemoryStats(hot, warm, cold, counts["type"], self._embedder.ranking, store)
 
     def namespaces(self) -> dict[str, int]:
         """Returns the namespaces of the memory that have entries, and how many."""
@@ -312,6 +343,7 @@ class MemoryAPI(MemoryAtWork):
     def close(self) -> None:
         """Frees the index. The client does this when it closes."""
         self._index.close()
+        run_in_thread(self._cold.close)
 
     def _scope(self, scope: object) -> str:
         if scope not in ("agent", "team"):

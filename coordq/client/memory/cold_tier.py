@@ -1,0 +1,202 @@
+"""A process's access to the cold tier. It checks each time that its store is the fleet's."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any, Final, TypeVar
+
+from coordq.client.memory.memory_embedder import MemoryEmbedder
+from coordq.client.memory.search import MemorySearch
+from coordq.client.operations.operation import Operation, RedisCommand, StoreCommand
+from coordq.engine import keys
+from coordq.engine.call import Argument
+from coordq.engine.memory import memory_keys
+from coordq.engine.memory.choose_store import SETTING, ChosenStore, choose_store
+from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol
+from coordq.engine.redis_url import RedisURL
+from coordq.errors import ColdStoreUnreachable, InvalidSetting, Refused, WrongColdStore
+from coordq.state.memory import calls, retention, tier_calls
+from coordq.state.memory.entry import MemoryEntry, StoredEntry
+from coordq.state.memory.rows import from_row
+from coordq.state.memory.tier_calls import BATCH, IN_REDIS, TierStatus
+from coordq.stored_data import read_each
+
+T = TypeVar("T")
+STORE_ERRORS: Final = (ColdStoreUnreachable, WrongColdStore, InvalidSetting)
+TOMBSTONE_MS: Final = 600_000
+"""How long Redis keeps a tombstone at least; and in any case until the store has it."""
+EMBED_S: Final = 1.0
+_log = logging.getLogger("coordq")
+
+
+class ColdTier:
+    """Operations on the cold tier. They raise STORE_ERRORS.
+
+    run_in_thread: runs each call to the store, so that no event loop waits for it.
+    epoch: that of the leader; "" for a client.
+    """
+
+    def __init__(
+        self, address: RedisURL, run_in_thread: Callable[[Callable[[], Any]], Any], epoch: str = ""
+    ) -> None:
+        self.epoch = epoch
+        self.limits = retention.TierLimits()
+        self._address = address
+        self._run_in_thread = run_in_thread
+        self._announced_embedder = ""
+
+    @cached_property
+    def _chosen(self) -> ChosenStore:
+        return choose_store(self._address)
+
+    def blocking(self, function: Callable[..., T], *args: object) -> Operation[T]:
+        """Calls a function that blocks."""
+        result: T = yield StoreCommand(partial(self._run_in_thread, partial(function, *args)))
+        return result
+
+    def command(self, name: str, key: Callable[[str], str], *args: Argument) -> RedisCommand:
+        """A Redis command on one of `memory_keys`."""
+        root = keys.root(self._address.namespace, calls.SHARD)
+        return RedisCommand(calls.SHARD, (name, key(root), *args))
+
+    def chosen(self) -> Operation[ChosenStore]:
+        """Returns the store of this process. The first call may import a driver."""
+        if "_chosen" not in vars(self):
+            yield from self.blocking(lambda: self._chosen)
+        return self._chosen
+
+    def open(self) -> Operation[tuple[MemoryStoreProtocol | None, TierStatus]]:
+        """Returns the fleet's store, or None if Redis has all entries."""
+        chosen = yield from self.chosen()
+        status: TierStatus = yield tier_calls.tier_status()
+        store = chosen.store if chosen.file is None or chosen.file.exists() else None
+        if status.has_store and (
+            store is None or (yield from self.blocking(store.identity)) != status.identity
+        ):
+            ours = "another store of that name" if chosen.shown == status.shown else chosen.shown
+            raise WrongColdStore(
+                f"The cold entries of this memory are in {status.shown}, and this process has "
+                f"{ours}. Give all clients and supervisors the same {SETTING}; only Postgres "
+                "serves several machines. If that store is lost, call memory.adopt_cold_store().",
+                store=status.shown,
+            )
+        return store, status
+
+    def bind(self, *, force: bool = False) -> Operation[tuple[MemoryStoreProtocol | None, str]]:
+        """Makes this process's store the fleet's, if that has none. Returns it and its identity."""
+        chosen = yield from self.chosen()
+        while True:
+            status = (yield tier_calls.tier_status()) if force else (yield from self.open())[1]
+            store = chosen.store
+            identity = IN_REDIS if store is None else (yield from self.blocking(store.identity))
+            if identity == status.identity or (
+                yield tier_calls.bind_store(self.epoch, status.identity, identity, chosen.shown)
+            ):
+                return store, identity
+
+    def collect(self, search: MemorySearch) -> Operation[None]:
+        """Adds the store's candidates to a search.
+
+        Call it after reading the warm index: then an entry that moves is in at least one of them.
+        """
+        try:
+            store, _ = yield from self.open()
+            if store is None:
+                return
+            own = replace(search, by_words=[], by_meaning=[])
+            yield from self.blocking(own.collect, [store])
+        except (ColdStoreUnreachable, WrongColdStore) as error:
+            advice = "Meanwhile a search of the tiers hot and warm works."
+            raise type(error)(f"{error} {advice}", **error.facts) from None
+        for hits, more in ((search.by_words, own.by_words), (search.by_meaning, own.by_meaning)):
+            seen = {row.id for row, _ in hits}  # the row of an entry that got warm again stays
+            hits.extend(hit for hit in more if hit[0].id not in seen)
+        if search.embedder not in {"", self._announced_embedder}:
+            with suppress(Refused):
+                yield self.command("HSET", memory_keys.memory_totals, "embedder", search.embedder)
+                self._announced_embedder = search.embedder
+
+    def get(self, entry_id: str) -> Operation[MemoryEntry]:
+        """Returns an entry whose text is not in Redis. Raises EntryNotFound."""
+        store, _ = yield from self.open()
+        rows = {} if store is None else (yield from self.blocking(store.get, [entry_id]))
+        entries = [stored.entry for stored in read_stored(list(rows.values()))]
+        valid: list[MemoryEntry] = yield calls.use(entries, 1, count=False, superseded=True)
+        if not valid:
+            raise calls.not_found(entry_id)
+        return valid[0]
+
+    def forget(self, entry_id: str, version: int) -> Operation[None]:
+        """Deletes the row of a forgotten entry. If that fails, its tombstone hides it."""
+        try:
+            store, _ = yield from self.open()
+            if store is not None:
+                yield from self.blocking(store.forget, {entry_id: version})
+            yield from self.purge()
+        except STORE_ERRORS as error:
+            _log.warning("memory entry %s is forgotten; its row goes later: %s", entry_id, error)
+
+    def purge(self) -> Operation[int]:
+        """Hands some old tombstones over from Redis to the store. Returns how many."""
+        store, status = yield from self.open()
+        old = ("-inf", (status.now_ms - TOMBSTONE_MS) * 1000, "WITHSCORES", "LIMIT", 0, BATCH)
+        reply = yield self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *old)
+        tombstones = read_each(
+            "memory tombstone",
+            lambda entry_id, score: MemoryEntry(entry_id.decode(), "", version=int(float(score))),
+            zip(reply[::2], reply[1::2], strict=True),
+        )
+        if not tombstones:
+            return 0
+        if store is not None:
+            yield from self.blocking(store.forget, {one.id: one.version for one in tombstones})
+        return int((yield tier_calls.move(self.epoch, status.identity, "purge", tombstones)))
+
+    def embed_some(self, embedder: MemoryEmbedder) -> Operation[set[str]]:
+        """Embeds rows that have no vector of a loaded embedder for a second; returns their ids."""
+        store, _ = yield from self.open()
+        return set() if store is None else (yield from self.blocking(_embed, store, embedder))
+
+    def describe(self) -> Operation[str]:
+        """Says where cold entries are kept, without asking the store."""
+        status: TierStatus = yield tier_calls.tier_status()
+        shown = status.shown or (yield from self.chosen()).shown
+        if shown != IN_REDIS:
+            return shown
+        return (
+            f"Redis, which keeps {self.limits.cold:,} cold entries or "
+            f"{self.limits.cold_bytes >> 20} MiB and then deletes the weakest ({status.dropped:,} "
+            f"so far). To keep all, give clients and supervisors {SETTING}=postgres://..."
+        )
+
+    def explain(self, entry: MemoryEntry) -> Operation[retention.TierExplanation]:
+        """Says why an entry is in its tier."""
+        status: TierStatus = yield tier_calls.tier_status()
+        merged = False
+        if entry.superseded_by:
+            both = (entry.id, entry.superseded_by)
+            merged = all((yield self.command("HMGET", memory_keys.memory_merged, *both)))
+        in_redis = yield self.command("ZSCORE", memory_keys.memory_indexed, entry.id)
+        place = "Redis" if in_redis is not None else status.shown or "the cold store"
+        return retention.explain(entry, status.now_ms, place, merged=merged)
+
+    def close(self) -> None:
+        """Closes the connection to the store. It blocks."""
+        if "_chosen" in vars(self) and self._chosen.store is not None:
+            self._chosen.store.close()
+
+
+def read_stored(rows: Sequence[MemoryRow]) -> list[StoredEntry]:
+    """The entries of rows; damaged ones are logged and left out."""
+    return read_each("memory entry", lambda _, row: from_row(row), ((row.id, row) for row in rows))
+
+
+def _embed(store: MemoryStoreProtocol, embedder: MemoryEmbedder) -> set[str]:
+    vectors = embedder.embed_rows(store.unembedded(embedder.name, BATCH), EMBED_S)
+    if vectors:
+        store.set_vectors(embedder.name, vectors)
+    return set(vectors)

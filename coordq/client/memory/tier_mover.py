@@ -1,0 +1,225 @@
+"""Moves entries between the warm and the cold tier, and merges duplicates.
+
+A move first commits the row in the store. Then a script removes the text from Redis, if the entry
+still has the version that was copied. So a mover may die or freeze at any step, and several may
+run at once. A late copy of a forgotten entry meets its tombstone, in Redis or in the store.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from coordq.client.memory.cold_tier import TOMBSTONE_MS, ColdTier, read_stored
+from coordq.client.operations.operation import Operation, chunks
+from coordq.engine.memory import memory_keys
+from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol, unpack_vector
+from coordq.errors import CoordqError, RedisFull
+from coordq.state.memory import calls, tier_calls
+from coordq.state.memory.entry import AddedEntry, MemoryEntry, StoredEntry
+from coordq.state.memory.retention import WARM_STRENGTH, merge_key, strength, surplus
+from coordq.state.memory.rows import to_row
+from coordq.state.memory.tier_calls import BATCH, Action, Sized
+from coordq.state.memory.validation import TAGS_MAX
+from coordq.stored_data import read_each
+
+CLIENT_TURN_MS: Final = 10_000
+"""While a client moves entries, or after it failed to, others do not try for so long."""
+REVIEW_MAX: Final = 1000
+"""The most entries in memory:review, as in lua/lib/memory.lua."""
+VECTOR_BYTES_MAX: Final = 4 * 16_000
+_log = logging.getLogger("coordq")
+
+
+class TierMover:
+    """Its operations raise STORE_ERRORS, and for a leader StaleEpoch."""
+
+    def __init__(self, cold: ColdTier, counts: Counter[str] | None = None) -> None:
+        self.counts: Counter[str] = Counter() if counts is None else counts
+        self._cold = cold
+        self._merge_keys: dict[str, str] = {}
+        """By id, for the entries in Redis, so that each text is read once."""
+
+    def maintain(self) -> Operation[None]:
+        """One round of the leader."""
+        sized = yield from _entries_in_redis()
+        with suppress(RedisFull):  # moving makes room
+            if (yield from self._merge([entry for entry, _ in sized])):
+                sized = yield from _entries_in_redis()
+            sized = yield from self._review(sized)
+        yield from self._demote(sized)
+
+    def is_overdue(self, added: AddedEntry) -> bool:
+        """Whether the warm tier is so far over its limits that no leader seems to work."""
+        limits = self._cold.limits
+        return added.entry.tier == "warm" and (
+            added.warm_entries > 1.1 * limits.warm or added.redis_bytes > 1.5 * limits.warm_bytes
+        )
+
+    def make_room(self) -> Operation[None]:
+        """Lets one client at a time move the surplus of the warm tier. Errors are logged."""
+        command, key = self._cold.command, memory_keys.memory_moving
+        try:
+            if (yield command("SET", key, 1, "NX", "PX", CLIENT_TURN_MS)):
+                before = self.counts["archive"]
+                yield from self._demote((yield from _entries_in_redis()))
+                if self.counts["archive"] > before:
+                    yield command("DEL", key)
+        except CoordqError as error:
+            _log.warning("warm memory entries cannot become cold: %s", error)
+
+    def restore(self) -> Operation[bool]:
+        """Makes a page of rows known to a Redis that is new to the store; true if more follow."""
+        cold = self._cold
+        store, status = yield from cold.open()
+        if store is None:
+            return False
+        if not status.has_store and (yield from cold.blocking(store.page, "", 1)):
+            yield from cold.bind()
+        after = yield cold.command("HGET", memory_keys.memory_store, "restore_after")
+        if after is None:
+            return False
+        rows = yield from cold.blocking(store.page, after.decode(errors="replace"), BATCH)
+        entries = [stored.entry for stored in read_stored(rows)]
+        deadline_ms, last = status.now_ms + TOMBSTONE_MS // 2, rows[-1].id if rows else ""
+        self.counts["restore"] += yield tier_calls.restore(cold.epoch, deadline_ms, last, entries)
+        return bool(rows)
+
+    def _demote(self, sized: Sized) -> Operation[None]:
+        cold, limits = self._cold, self._cold.limits
+        now_ms = (yield tier_calls.tier_status()).now_ms
+        leaving = self._not_warm([one for one in sized if one[0].tier == "warm"], now_ms)
+        still_here = [entry for entry, _ in sized if entry.tier == "cold"]
+        if not leaving and not still_here:
+            return
+        store, identity = yield from cold.bind()
+        if store is not None:
+            yield from self._archive(store, identity, [*leaving, *still_here])
+            return
+        if (yield from self._move(identity, "archive", leaving)):
+            sized = yield from _entries_in_redis()
+        kept = [one for one in sized if one[0].tier == "cold"]
+        weakest = surplus(kept, now_ms, limits.cold, limits.cold_bytes)
+        if dropped := (yield from self._move(identity, "drop", weakest)):
+            _log.warning(
+                "%d memory entries are deleted from %s", dropped, (yield from cold.describe())
+            )
+
+    def _not_warm(self, sized: Sized, now_ms: int) -> list[MemoryEntry]:
+        strong: Sized = []
+        weak: Sized = []
+        for one in sized:
+            (weak if strength(one[0], now_ms) < WARM_STRENGTH else strong).append(one)
+        limits = self._cold.limits
+        return [one[0] for one in weak] + surplus(strong, now_ms, limits.warm, limits.warm_bytes)
+
+    def _archive(
+        self, store: MemoryStoreProtocol, identity: str, entries: list[MemoryEntry]
+    ) -> Operation[None]:
+        judged = {entry.id: entry for entry in entries}
+        ids = list(judged)
+        while ids:
+            amount, found = yield calls.read_page(ids)
+            del ids[:amount]
+            found = [one for one in found if one.entry.version == judged[one.entry.id].version]
+            copied, forgotten = yield from self._cold.blocking(_copy, store, found)
+            yield from self._move(identity, "archive", [judged[one] for one in copied])
+            yield from self._move(identity, "drop", [judged[one] for one in forgotten])
+
+    def _move(self, identity: str, action: Action, entries: list[MemoryEntry]) -> Operation[int]:
+        changed = 0
+        for batch in chunks(entries, BATCH):
+            changed += yield tier_calls.move(self._cold.epoch, identity, action, batch)
+        self.counts[action] += changed
+        return changed
+
+    def _review(self, sized: Sized) -> Operation[Sized]:
+        """Makes used cold entries warm if they are strong enough, and updates the others' rows.
+
+        Returns the entries in Redis afterwards.
+        """
+        cold = self._cold
+        ids = yield cold.command("ZRANGE", memory_keys.memory_review, 0, REVIEW_MAX)
+        warm = [one for one in sized if one[0].tier == "warm"]
+        for batch in chunks(ids, BATCH):
+            store, status = yield from cold.open()
+            states = yield cold.command("HMGET", memory_keys.memory_known, *batch)
+            known = [pair for pair in zip(batch, states, strict=True) if pair[1]]
+            entries = read_each("memory entry", tier_calls.without_text, known)
+            found = yield from self._with_texts(store, [e for e in entries if e.tier == "cold"])
+            warm += [(one.entry, len(calls.encode_body(one.entry).encode())) for one in found]
+            staying = {entry.id for entry in self._not_warm(warm, status.now_ms)}
+            if store is not None:
+                yield from cold.blocking(_copy, store, found)
+            for one in found:
+                if one.entry.id not in staying:
+                    self.counts["promote"] += yield tier_calls.promote(cold.epoch, one)
+            yield from self._move(status.identity, "review", entries)
+        return (yield from _entries_in_redis()) if ids else sized
+
+    def _with_texts(
+        self, store: MemoryStoreProtocol | None, entries: list[MemoryEntry]
+    ) -> Operation[list[StoredEntry]]:
+        by_id = {entry.id: entry for entry in entries}
+        rows = {} if store is None else (yield from self._cold.blocking(store.get, list(by_id)))
+        found, ids = [], [entry_id for entry_id in by_id if entry_id not in rows]
+        for one in read_stored(list(rows.values())):
+            old = one.entry
+            entry = replace(by_id[old.id], content=old.content, data=old.data, author=old.author)
+            found.append(replace(one, entry=entry))
+        while ids:
+            amount, page = yield calls.read_page(ids)
+            del ids[:amount]
+            found += page
+        return found
+
+    def _merge(self, entries: list[MemoryEntry]) -> Operation[int]:
+        """Merges warm entries that say the same into the oldest; one into each in a round."""
+        entries = [one for one in entries if one.tier == "warm" and not one.superseded_by]
+        keys = self._merge_keys = {one.id: self._merge_keys.get(one.id, "") for one in entries}
+        unread = [entry_id for entry_id, key in keys.items() if not key]
+        while unread:
+            amount, page = yield calls.read_page(unread)
+            del unread[:amount]
+            keys.update((one.entry.id, merge_key(one.entry)) for one in page)
+        oldest: dict[str, MemoryEntry] = {}
+        merged = 0
+        for entry in sorted(entries, key=lambda one: one.created_us):
+            kept = oldest.setdefault(keys[entry.id] or entry.id, entry)
+            if kept is not entry and len({*kept.tags, *entry.tags}) <= TAGS_MAX:
+                merged += yield tier_calls.merge(self._cold.epoch, kept, entry)
+        self.counts["merge"] += merged
+        return merged
+
+
+def _entries_in_redis() -> Operation[Sized]:
+    sized: Sized = []
+    after = None
+    while after != b"":
+        after, page = yield tier_calls.list_states(after or b"")
+        sized += page
+    return sized
+
+
+def _copy(store: MemoryStoreProtocol, found: Sequence[StoredEntry]) -> tuple[list[str], list[str]]:
+    """Returns the ids that the store has now, and those that it refused as forgotten."""
+    rows = read_each("memory entry", _cold_row, ((one.entry.id, one) for one in found))
+    store.put(rows)
+    stored = store.get(row.id for row in rows)
+    return list(stored), [row.id for row in rows if row.id not in stored]
+
+
+def _cold_row(_id: str, stored: StoredEntry) -> MemoryRow:
+    """Leaves out what is damaged, for which Postgres would refuse the whole batch."""
+    row = to_row(replace(stored, entry=replace(stored.entry, tier="cold")))
+    if "\0" in "".join((row.id, row.type, row.scope, row.namespace, *row.tags)):
+        raise ValueError("a name contains NUL")
+    size = len(row.vector)
+    fits = 0 < size <= VECTOR_BYTES_MAX and size % 4 == 0 and "\0" not in row.embedder
+    if fits and (abs(unpack_vector(row.vector)) <= 1).all():
+        return row
+    return replace(row, embedder="", vector=b"")

@@ -1,0 +1,21 @@
+--[[
+memory/bind_store: records the fleet's cold store, unless somebody has recorded another meanwhile; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  epoch       of the leader; '' for a client
+ARGV[2]  expected    the identity that the caller has read
+ARGV[3]  identity    of the caller's store; 'redis' without one
+ARGV[4]  shown       its URL without secrets
+
+Returns  1 if the fleet uses this store now, else 0
+]]
+--- @include lib/epoch
+local stale = stale_epoch_error(ARGV[1])
+if stale then return stale end
+local key = KEYS[1] .. 'memory:store'
+local bound = redis.call('HGET', key, 'identity') or ''
+if bound ~= ARGV[2] then return bound == ARGV[3] and 1 or 0 end
+redis.call('DEL', key) -- first, as Redis allows it at maxmemory
+redis.call('HSET', key, 'identity', ARGV[3], 'shown', ARGV[4], 'restore_after', '')
+return 1

@@ -1,0 +1,17 @@
+--[[
+memory/list_states: returns a page of the entries whose text is in Redis, for the choice of their tiers; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  after       the last id of the page before, or ''
+
+Returns  {{id, state, bytes}, ...}; none after the last page
+]]
+local PAGE = 250
+local root, rows = KEYS[1] .. 'memory:', {}
+local from = ARGV[1] == '' and '-' or '(' .. ARGV[1]
+for at, id in ipairs(redis.call('ZRANGEBYLEX', root .. 'indexed', from, '+', 'LIMIT', 0, PAGE)) do
+  local bytes = redis.pcall('HSTRLEN', root .. 'entry:' .. id, 'body')
+  rows[at] = { id, redis.call('HGET', root .. 'known', id) or '', type(bytes) == 'number' and bytes or 0 }
+end
+return rows

@@ -1,0 +1,28 @@
+--[[
+memory/promote: makes a cold entry warm, unless it was changed or forgotten since the caller read it; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  epoch       of the leader
+ARGV[2]  id          of the entry
+ARGV[3]  version     that the caller has read
+ARGV[4]  body        JSON
+ARGV[5]  embedder    its name, or ''
+ARGV[6]  vector      or ''
+
+Returns  1 if it was changed, else 0
+]]
+--- @include lib/epoch
+--- @include lib/memory
+local stale = stale_epoch_error(ARGV[1])
+if stale then return stale end
+local root, id = memory.root, ARGV[2]
+local state = memory.read(id)
+if not state or state.tier ~= 'cold' or state.version ~= tonumber(ARGV[3]) then return 0 end
+redis.call('HSET', root .. 'entry:' .. id, 'body', ARGV[4], 'embedder', ARGV[5], 'vector', ARGV[6])
+redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
+redis.call('ZADD', root .. 'indexed', 0, id)
+redis.call('ZREM', root .. 'review', id)
+state.tier, state.bytes = 'warm', #ARGV[4]
+memory.update(id, state)
+return 1

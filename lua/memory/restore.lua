@@ -1,0 +1,37 @@
+--[[
+memory/restore: makes entries of the cold store known again after Redis has lost them; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+
+ARGV[1]  epoch       of the leader
+ARGV[2]  deadline_ms later nothing happens: the tombstone of an entry that was forgotten since might be gone
+ARGV[3]  last_id     where the next page begins; '' at the end
+ARGV[4...]           id and state of each, see lib/memory; at most 50
+
+Returns  how many were restored
+]]
+--- @include lib/epoch
+--- @include lib/memory
+local stale = stale_epoch_error(ARGV[1])
+if stale then return stale end
+if now > tonumber(ARGV[2]) then return 0 end
+local known, restored = memory.root .. 'known', 0
+for at = 4, #ARGV, 2 do
+  local id = ARGV[at]
+  if memory.forgotten(id) == 0 and redis.call('HSETNX', known, id, ARGV[at + 1]) == 1 then
+    local state = memory.read(id)
+    if state then
+      state.counted_group, restored = nil, restored + 1
+      memory.write(id, state)
+    else
+      redis.call('HDEL', known, id)
+    end
+  end
+end
+local store = memory.root .. 'store'
+if ARGV[3] == '' then
+  redis.call('HDEL', store, 'restore_after')
+else
+  redis.call('HSET', store, 'restore_after', ARGV[3])
+end
+return restored
