@@ -78,6 +78,7 @@ if TYPE_CHECKING:
     from coordq.state.memory.event_rule import EventRule as EventRule
     from coordq.state.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.state.memory.records import ExpertVote as ExpertVote
+    from coordq.state.memory.retention import TierExplanation as TierExplanation
     from coordq.state.plans.calls import PlanInfo as PlanInfo
     from coordq.state.plans.plan_item import PlanItem as PlanItem
     from coordq.state.plans.plan_progress import PlanMilestone as PlanMilestone
@@ -195,6 +196,7 @@ _MODULE_OF = {
     "EventRule": "coordq.state.memory.event_rule",
     "TrackRecord": "coordq.fleet.agents.track_record",
     "MemoryEntry": "coordq.state.memory.entry",
+    "TierExplanation": "coordq.state.memory.retention",
     "MemoryStats": "coordq.state.memory.entry",
     "ConsensusRecord": "coordq.state.memory.records",
     "ExpertVote": "coordq.state.memory.records",

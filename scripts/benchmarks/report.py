@@ -105,6 +105,20 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "conflicts: second write until stored, p50, ms": ("<=", 10),
     "conflicts: second write until stored, p95, ms": ("<=", 50),
     "conflicts: second write until stored, p99, ms": ("<=", 100),
+    **{f"memory, {size:,} entries: add, p50, ms": ("<=", 5) for size in (10**3, 10**5, 10**6)},
+    "memory: add, p50, largest : smallest": ("<=", 1.5),
+    **{
+        f"memory, {tier}: search by {kind}, p95, ms": ("<=", goal)
+        for kind in ("words", "words and vectors")
+        for tier, goal in {
+            "1,000 hot": 10,
+            "10,000 warm": 20,
+            "100,000 cold in SQLite": 100,
+            "100,000 cold in Postgres": 100,
+        }.items()
+    },
+    "memory, 20 processes add 1,000 facts: duplicates": ("<=", 0),
+    "memory, 20 processes add 1,000 facts: adds miscounted": ("<=", 0),
     "topology of 1,000, mesh: can_send, us": ("<=", 5),
     "topology of 1,000, groups: can_send, us": ("<=", 5),
     "gossip, 300 members: all know metadata, max, s": ("<=", 1),

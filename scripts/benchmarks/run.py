@@ -32,7 +32,7 @@ from benchmarks.coordination import (
     verdicts,
 )
 from benchmarks.redis_server import BenchmarkServer
-from benchmarks.state import claims, clocks, end_to_end, memory_quality, plans
+from benchmarks.state import claims, clocks, end_to_end, memory, memory_quality, plans
 
 Step = Callable[[BenchmarkServer], tasks.Figures]
 STEPS: dict[str, Step] = {
@@ -54,6 +54,9 @@ STEPS: dict[str, Step] = {
     "flows": flows.flows,
     "fairness": fairness.fairness,
     "limits": limits.limits,
+    "memory": lambda server: memory.memory(server.url),
+    "memory-million": lambda server: memory.adds(server.url),
+    "memory-postgres": lambda server: memory.with_postgres(server.url),
     "memory-quality": lambda server: memory_quality.memory_quality(server.url),
     "routing": routing.routing,
     "time-to-agent": time_to_agent.time_to_agent,
@@ -81,7 +84,7 @@ ONCE = (
     "end-to-end",
     "elections",
     "verdicts",
-    "memory-quality",
+    *("memory", "memory-million", "memory-postgres", "memory-quality"),
     "consensus",
     "overhead",
     "thousand-agents",

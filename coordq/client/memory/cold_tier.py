@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
@@ -107,14 +106,10 @@ class ColdTier:
             store, _ = yield from self.open()
             if store is None:
                 return
-            own = replace(search, by_words=[], by_meaning=[])
-            yield from self.blocking(own.collect, [store])
+            yield from self.blocking(search.collect, [store])
         except (ColdStoreUnreachable, WrongColdStore) as error:
             advice = "Meanwhile a search of the tiers hot and warm works."
             raise type(error)(f"{error} {advice}", **error.facts) from None
-        for hits, more in ((search.by_words, own.by_words), (search.by_meaning, own.by_meaning)):
-            seen = {row.id for row, _ in hits}  # the row of an entry that got warm again stays
-            hits.extend(hit for hit in more if hit[0].id not in seen)
         if search.embedder not in {"", self._announced_embedder}:
             with suppress(Refused):
                 yield self.command("HSET", memory_keys.memory_totals, "embedder", search.embedder)

@@ -55,6 +55,7 @@ class MemorySearch:
                 found += yield calls.use(entries, missing, count=self.count_use)
             except (RedisFull, ReadOnly):
                 found += yield calls.use(entries, missing, count=False)
+            found = [entry for entry in found if entry.tier in self.tiers]
             if len(found) == self.limit:
                 break
         return found

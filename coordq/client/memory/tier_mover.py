@@ -177,8 +177,8 @@ class TierMover:
             found += page
         return found
 
-    def _merge(self, entries: list[MemoryEntry]) -> Operation[int]:
-        """Merges warm entries that say the same into the oldest; one into each in a round."""
+    def _merge(self, entries: list[MemoryEntry]) -> Operation[bool]:
+        """Merges warm duplicates into the oldest, one each in a round; true if there are any."""
         entries = [one for one in entries if one.tier == "warm" and not one.superseded_by]
         keys = self._merge_keys = {one.id: self._merge_keys.get(one.id, "") for one in entries}
         unread = [entry_id for entry_id, key in keys.items() if not key]
@@ -187,13 +187,11 @@ class TierMover:
             del unread[:amount]
             keys.update((one.entry.id, merge_key(one.entry)) for one in page)
         oldest: dict[str, MemoryEntry] = {}
-        merged = 0
         for entry in sorted(entries, key=lambda one: one.created_us):
             kept = oldest.setdefault(keys[entry.id] or entry.id, entry)
             if kept is not entry and len({*kept.tags, *entry.tags}) <= TAGS_MAX:
-                merged += yield tier_calls.merge(self._cold.epoch, kept, entry)
-        self.counts["merge"] += merged
-        return merged
+                self.counts["merge"] += yield tier_calls.merge(self._cold.epoch, kept, entry)
+        return len(oldest) < len(entries)
 
 
 def _entries_in_redis() -> Operation[Sized]:

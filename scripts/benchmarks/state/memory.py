@@ -31,8 +31,8 @@ from coordq import clock, settings
 from coordq.client.memory.cold_tier import ColdTier
 from coordq.client.operations.operation import chunks
 from coordq.client.operations.run_operation import run_operation
-from coordq.engine.memory.rows import pack_vector
 from coordq.engine import keys
+from coordq.engine.memory.rows import pack_vector
 from coordq.ids import new_id
 from coordq.similarity.embedder import CallableEmbedder
 from coordq.state.memory import tier_calls
@@ -65,7 +65,9 @@ def with_postgres(url: str) -> dict[str, float]:
         return searches(url, hot=0, warm=0, postgres=server.url)
 
 
-def adds(url: str, sizes: Sequence[int] = (1000, 100_000, 1_000_000), count: int = 1000) -> dict[str, float]:
+def adds(
+    url: str, sizes: Sequence[int] = (1000, 100_000, 1_000_000), count: int = 1000
+) -> dict[str, float]:
     """Times new entries. No supervisor runs, so some adds also move the warm tier's surplus."""
     figures, medians, held = {}, [], 0
     with _client(url) as client:
@@ -86,7 +88,13 @@ def adds(url: str, sizes: Sequence[int] = (1000, 100_000, 1_000_000), count: int
 
 
 def searches(
-    url: str, *, hot: int = 1000, warm: int = 10_000, cold: int = 100_000, count: int = 100, postgres: str = ""
+    url: str,
+    *,
+    hot: int = 1000,
+    warm: int = 10_000,
+    cold: int = 100_000,
+    count: int = 100,
+    postgres: str = "",
 ) -> dict[str, float]:
     """Times searches of each tier. A client's first one, which builds its index, is shown apart."""
     figures = {}
@@ -103,7 +111,10 @@ def searches(
             title = f"memory, {size:,} {tier}{store}"
             asked = [" ".join(_text(start + n % size).split()[:3]) for n in range(count)]
             with coordq.connect(url, namespace=client.engine.namespace) as reader:
-                views = {"words": reader.memory, "words and vectors": reader.memory.using(embedder=EMBEDDER)}
+                views = {
+                    "words": reader.memory,
+                    "words and vectors": reader.memory.using(embedder=EMBEDDER),
+                }
                 first = partial(views["words and vectors"].search, tiers=[tier])
                 figures[f"{title}: a client's first search, ms"] = _times_ms(first, asked[:1])[0]
                 for name, view in views.items():
@@ -118,7 +129,8 @@ def duplicates(url: str, processes: int = 20, facts: int = 1000) -> dict[str, fl
         command = [sys.executable, "-c", ADDER, url, client.engine.namespace, str(facts)]
         start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         adders: list[Any] = [
-            stack.enter_context(start(command, env=settings.environment())) for _ in range(processes)
+            stack.enter_context(start(command, env=settings.environment()))
+            for _ in range(processes)
         ]
         for adder in adders:
             adder.stdout.readline()
@@ -167,11 +179,17 @@ def _fill_cold(client: coordq.Client, numbers: range, *, vectors: bool) -> None:
     if store is None:
         raise AssertionError("the benchmark has no cold store")
     now_ms = clock.now_ms()
-    state: dict[str, Any] = {"version": now_ms * 1000, "created_us": now_ms * 1000, "used_ms": now_ms}
+    state: dict[str, Any] = {
+        "version": now_ms * 1000,
+        "created_us": now_ms * 1000,
+        "used_ms": now_ms,
+    }
     for batch in chunks(numbers, 10_000):
         entries = [replace(new_entry(_text(n)), tier="cold", **state) for n in batch]
         packed = (pack_vector(_embed([one.content])[0]) if vectors else b"" for one in entries)
-        store.put(to_row(StoredEntry(*both, EMBEDDER.name)) for both in zip(entries, packed, strict=True))
+        store.put(
+            to_row(StoredEntry(*both, EMBEDDER.name)) for both in zip(entries, packed, strict=True)
+        )
         for page in chunks(entries, tier_calls.BATCH):
             client.engine.run(tier_calls.restore("", 2 * now_ms, "", page))
     store.close()
