@@ -16,7 +16,7 @@ import coordq
 from coordq import Client, Flow, Plan, TaskOptions
 from coordq.client.plans.item_runs import ItemRuns
 from coordq.engine import keys, plan_keys, scripts
-from coordq.errors import Conflict, CoordqError, QueueFull
+from coordq.errors import Conflict, CoordqError, QueueFull, ReadOnly
 from coordq.work.flow.store import stage_pages
 from tests.interfaces.conftest import end
 from tests.lost_reply import ENGINES
@@ -290,6 +290,49 @@ def test_a_deleted_plan_leaves_no_runs(client: Client, plan: Plan, redis_server:
     claim(client).finish()
 
     assert not redis_server.ask("KEYS", f"{keys.root(client.namespace, 0)}plan*release")
+
+
+def test_a_reader_sees_outcomes_while_the_fleet_is_read_only(client: Client, plan: Plan) -> None:
+    """It cannot send what it has followed, which is no error. It can start nothing."""
+    plan.add("a", task="build")
+    plan.start("a")
+    plan.close()
+    claim(client).finish()
+    client.fleet.set_read_only(on=True)
+
+    with client.plans.open("release", me="cy") as reader:
+        assert reader.progress().done == 1
+        with pytest.raises(ReadOnly):
+            reader.start("a", again=True)
+
+
+def test_an_item_that_is_removed_meanwhile_loses_its_run(client: Client, plan: Plan) -> None:
+    """What others have followed is no conflict, and a new item of that id starts anew."""
+    plan.add("a", task="build")
+    plan.start("a")
+    plan.go_offline()
+    plan.remove("a")
+    claim(client).finish()
+    client.plans.open("release", me="cy").close()
+    plan.go_online()
+    plan.refresh()
+
+    assert not plan.conflicts()
+    assert plan.start(plan.add("a", task="build")).created
+
+
+def test_delays_and_blockers_of_tasks_put_milestones_at_risk(client: Client, plan: Plan) -> None:
+    """A replica that is offline still answers, from its items."""
+    for item, delay in (("a", 0), ("b", 7200)):
+        plan.start(plan.add(item, task="build", estimate=1), delay=delay)
+        plan.set_milestone(item, needs=[item], by=time.time() + 3600)
+    claim(client).progress(1, 2, blockers=["no key"])
+
+    blocked, delayed = plan.milestones()
+
+    assert (blocked.reasons, delayed.status) == (("a is blocked: no key",), "late")
+    plan.go_offline()
+    assert plan.milestones()[0].reasons == ("a is blocked",)
 
 
 def test_a_forecast_prefers_history_to_estimates(client: Client, plan: Plan) -> None:

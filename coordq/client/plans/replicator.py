@@ -181,6 +181,9 @@ class Replicator:
             if self.steps.has_unsent and not (self.is_closed or self.steps.is_deleted):
                 self.is_online = True
                 await self.sync()
+        except CoordqError:
+            if not self.replica.only_follows_tasks:
+                raise
         finally:
             self.is_closed, self.is_online = True, False
             if self._buffers:

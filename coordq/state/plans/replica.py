@@ -109,6 +109,13 @@ class Replica:
             return len(self._unsent) or int(self._resend is not None)
 
     @property
+    def only_follows_tasks(self) -> bool:
+        """Whether all that is unsent copies the states of tasks, which any replica can do again."""
+        with self.lock:
+            copies = [own.edit.by.startswith("task:") for own in self._unsent]
+            return bool(copies) and all(copies) and self._resend is None
+
+    @property
     def edits(self) -> int:
         """How many edits there are since the snapshot. Memory grows with them until a trim."""
         return len(self.generation.positions)
