@@ -17,4 +17,4 @@ Returns  "ok"      also when an earlier call did it
          an error STOPPED <who and why>: the fleet is read-only, nothing was changed
 ]]
 --- @include lib/start_flow
-return start_flow(nil, unpack(ARGV))
+return start_flow(nil, ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5], ARGV[6], ARGV[7])
