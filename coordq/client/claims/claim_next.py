@@ -17,9 +17,9 @@ from typing import Any, Final
 from uuid import uuid4
 
 from coordq.blocking_waits import waiting
+from coordq.client.across_shards import flush_outboxes
 from coordq.client.claims.held_claim import HeldClaim, check_lease, dump_result, with_inputs
 from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.operations.tasks import flush_outboxes
 from coordq.clock import monotonic
 from coordq.engine import agent_keys, keys
 from coordq.engine.call import blocking

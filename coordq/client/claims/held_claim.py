@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from coordq.client.across_shards import by_shard, flush_outboxes
 from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.operations.tasks import by_shard, flush_outboxes
 from coordq.durations import format_duration
 from coordq.engine import keys
 from coordq.errors import (

@@ -6,9 +6,10 @@ import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
+from coordq.client.across_shards import by_shard
 from coordq.client.operations import flow_lookup
 from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.operations.tasks import by_shard, get_task, list_tasks
+from coordq.client.operations.tasks import get_task, list_tasks
 from coordq.errors import Conflict, FlowNotFound, TaskNotFound, UnrecognizedData
 from coordq.wording import pluralize
 from coordq.work import dead_letters, queries

@@ -8,9 +8,10 @@ from typing import Final, TypeVar
 
 from coordq.blocking_waits import waiting
 from coordq.client import arguments
+from coordq.client.across_shards import flush_outboxes
 from coordq.client.batch_calls import BatchCalls
 from coordq.client.operations import shared_backlog
-from coordq.client.operations.operation import BLOCK_S, PAGE, Operation, RedisCommand, chunks
+from coordq.client.operations.operation import BLOCK_S, PAGE, Operation, RedisCommand
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.call import Call, blocking
@@ -23,14 +24,12 @@ from coordq.work.cancel import Cancellation, cancel_first_page
 from coordq.work.enqueue import BULK_MAX, EnqueueResult, TaskRequest
 from coordq.work.options import BatchKey
 from coordq.work.promote import PromoteResult, promote_due
-from coordq.work.shards.outbox import flush_outbox, read_shards
 from coordq.work.task import Task, TaskState
 
 T = TypeVar("T")
 MakeCall = Callable[..., Call[EnqueueResult]]
 """Makes the call for a request, and takes `on_full`, as `coordq.work.enqueue.enqueue` does."""
 CANCEL_PAGES_MAX: Final = 1000
-CANCEL_HOPS_MAX: Final = 4
 BATCH_BYTES: Final = 1024 * 1024
 LIST_ORDER: Final = (
     TaskState.RUNNING,
@@ -42,14 +41,6 @@ LIST_ORDER: Final = (
     TaskState.SUCCEEDED,
     TaskState.CANCELLED,
 )
-
-
-def by_shard(ids: Sequence[str]) -> list[list[str]]:
-    """Groups ids by shard, at most 500 in a group, as the Lua scripts take them."""
-    groups: dict[int, list[str]] = {}
-    for task_id in ids:
-        groups.setdefault(shard_of(queries.check_task_id(task_id)), []).append(task_id)
-    return [list(chunk) for group in groups.values() for chunk in chunks(group)]
 
 
 def batches(requests: Sequence[TaskRequest], shards: int) -> list[tuple[str, list[int]]]:
@@ -243,16 +234,3 @@ def cancel(namespace: str, shards: int, task_id: str, reason: str) -> Operation[
         with suppress(RedisUnreachable):
             yield from flush_outboxes(namespace, shards, shard_of(task_id))
     return cancellation
-
-
-def flush_outboxes(namespace: str, shards: int, first: int) -> Operation[None]:
-    """Flushes the outboxes of a shard, then those of the shards that got entries, and so on."""
-    sources = {first}
-    for _ in range(CANCEL_HOPS_MAX):
-        targets: set[int] = set()
-        for source in sources:
-            key = keys.outboxes(keys.root(namespace, source))
-            for target in read_shards((yield RedisCommand(source, ("SMEMBERS", key))), shards):
-                yield from flush_outbox(source, target)
-                targets.add(target)
-        sources = targets

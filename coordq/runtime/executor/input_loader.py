@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.operations.tasks import by_shard
+from coordq.client.across_shards import by_shard
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
