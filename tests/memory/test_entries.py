@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -75,6 +78,17 @@ def test_filters_apply_before_the_limit(memory: MemoryAPI) -> None:
     assert texts(memory.search(limit=2)) == ["deploy 119", "deploy 118"]
     assert len(memory.search("deploy", limit=115)) == 115
     assert memory.search("deploy", tiers="warm") == []
+
+
+def test_the_audit_accepts_the_keys_of_the_memory(client: Client, redis_url: str) -> None:
+    """They are not taken for damage."""
+    client.memory.forget(client.memory.add("gone").id)
+    client.memory.add("warm")
+    client.memory.add("hot", "working")
+    environment = {**os.environ, "COORDQ_URL": f"{redis_url}?ns={client.namespace}"}
+
+    command = [sys.executable, "-m", "coordq", "audit"]
+    assert b"memory:" not in subprocess.check_output(command, env=environment, timeout=120)
 
 
 def test_only_results_count_as_used(memory: MemoryAPI) -> None:
