@@ -353,7 +353,7 @@ def test_a_flow_is_expected_by_the_estimates_of_its_steps(plan: Plan) -> None:
     before = plan.progress().expected_ms
     plan.start("a")
 
-    expected = pytest.approx(1000 * (time.time() + 20 * 3600), abs=600_000)
+    expected: Any = pytest.approx(1000 * (time.time() + 20 * 3600), abs=600_000)
     assert (before, plan.progress().expected_ms) == (expected, expected)
 
 

@@ -54,7 +54,9 @@ class RunFollower:
         """One round in the background. Of all replicas, one a second reads the runs."""
         await asyncio.sleep(ROUND_MS / 1000)
         await self._find_due()
-        if self._due and await self._replicator.run(self.runs.take_turn(ROUND_MS)):
+        if not self._due:
+            return
+        if await self._replicator.run(self.runs.take_turn(ROUND_MS)):
             await self.follow()
 
     async def follow(self, items: Collection[str] | None = None) -> dict[str, ItemRun]:
