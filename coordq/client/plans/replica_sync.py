@@ -88,7 +88,9 @@ class ReplicaSync:
 
         of_others: also the rest. All replicas find those, and their writers may have died.
         """
-        self._collect_conflicts()
+        for one in self.replica.take_conflicts(own_items=not of_others):
+            is_own = self.me in (one.kept_by, one.lost_by)
+            (self._own_conflicts if is_own else self._other_conflicts)[one.id] = one
         for found in (self._own_conflicts, *([self._other_conflicts] if of_others else [])):
             while page := list(islice(found.values(), REPORT_PAGE)):
                 yield calls.add_conflicts(self.cursor, list(map(write_conflict, page)))
@@ -124,11 +126,6 @@ class ReplicaSync:
         """Returns the error for a use after the plan was deleted."""
         name = self.cursor.name
         return PlanNotFound(f"Plan {name!r} was deleted. Open it again to start anew.", name=name)
-
-    def _collect_conflicts(self) -> None:
-        for one in self.replica.take_conflicts():
-            is_own = self.me in (one.kept_by, one.lost_by)
-            (self._own_conflicts if is_own else self._other_conflicts)[one.id] = one
 
     def _follow(self, page: DeltaPage) -> Operation[None]:
         if page.verdict == "deleted":

@@ -25,7 +25,9 @@ class LostWrites:
     def __init__(self, generation: PlanGeneration, window_ms: int | None) -> None:
         self._generation = generation
         self._window_ms = window_ms
-        self._checked = 0
+        self._read = 0
+        self._unchecked: dict[str, list[AppliedWrite]] = defaultdict(list)
+        self._own_items: set[str] = set()
         self._by_field: dict[tuple[str, str], _ByPeer] = defaultdict(dict)
         self._by_item: dict[str, _ByPeer] = defaultdict(dict)
         self._removals: dict[str, _ByPeer] = defaultdict(dict)
@@ -50,9 +52,11 @@ class LostWrites:
             kept.append(conflict)
         return kept[::-1]
 
-    def take(self, is_unsent: Callable[[str], bool]) -> list[PlanConflict]:
+    def take(
+        self, is_unsent: Callable[[str], bool], *, own_items: bool = False
+    ) -> list[PlanConflict]:
         """Those not taken yet. One with an unsent edit waits: a trim may still reverse it."""
-        self._check()
+        self._check(own_items=own_items)
         taken, keys = list(self._new_in_snapshot), self._new
         self._new_in_snapshot, self._new = [], []
         for key in keys:
@@ -62,9 +66,15 @@ class LostWrites:
                 taken.append(_conflict(*self._pairs[key]))
         return taken
 
-    def _check(self) -> None:
-        for new in self._generation.log[self._checked :]:
-            self._checked += 1
+    def _check(self, *, own_items: bool = False) -> None:
+        log, peer = self._generation.log, self._generation.document.peer
+        for new in log[self._read :]:
+            self._unchecked[new.write.item].append(new)
+            if new.position.peer == peer:
+                self._own_items.add(new.write.item)
+        self._read = len(log)
+        items = sorted(self._unchecked.keys() & self._own_items if own_items else self._unchecked)
+        for new in (write for item in items for write in self._unchecked.pop(item)):
             if new.write.action == "conflict":
                 self._note(new, new)
             elif not new.write.field.startswith("reads."):

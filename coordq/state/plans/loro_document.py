@@ -71,6 +71,8 @@ class LoroDocument:
         self.peer = peer
         self._texts = texts
         self._applied: list[bytes] = []
+        self._unsaved: tuple[int, int] | None = None
+        """The counters of own edits that `_applied` lacks; only a merge needs them there."""
         self._waiting: dict[tuple[bytes, ...], Clock] = {}
         self._rebuild()
         self._start = self.clock()
@@ -114,7 +116,7 @@ class LoroDocument:
         self._doc.commit()
         counter = self._doc.oplog_vv.get_last(self.peer)
         change = self._doc.get_change(self._loro.ID(self.peer, counter))
-        self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: counter + 1}))
+        self._unsaved = self._unsaved[0] if self._unsaved else start, counter + 1
         return Position(change.lamport + counter - change.id.counter, self.peer, counter)
 
     @_converted_errors()
@@ -140,6 +142,9 @@ class LoroDocument:
 
     def merge(self, deltas: Sequence[bytes]) -> tuple[list[Imported], int]:
         """Imports deltas. Returns what they have added, and how many of them were refused."""
+        if self._unsaved:
+            (start, end), self._unsaved = self._unsaved, None
+            self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: end}))
         blobs = tuple(_HEADER + delta for delta in deltas if delta[4:6] == _UPDATES_MODE)
         refused = len(deltas) - len(blobs)
         try:

@@ -298,14 +298,17 @@ class Replica:
         with self.lock:
             return [self._changes.popleft().change() for _ in range(len(self._changes))]
 
-    def take_conflicts(self) -> list[PlanConflict]:
-        """The conflicts that this replica has not returned before."""
+    def take_conflicts(self, *, own_items: bool = False) -> list[PlanConflict]:
+        """The conflicts that this replica has not returned before.
+
+        own_items: saves time by leaving lost writes to items that it has not edited for later.
+        """
         with self.lock:
-            self._collect_conflicts()
+            self._collect_conflicts(own_items=own_items)
             return [deepcopy(self._conflicts.popleft()) for _ in range(len(self._conflicts))]
 
-    def _collect_conflicts(self) -> None:
-        self._report(self._lost.take(self._is_unsent))
+    def _collect_conflicts(self, *, own_items: bool = False) -> None:
+        self._report(self._lost.take(self._is_unsent, own_items=own_items))
         self._report(self.stale_reads())
         log = self.generation.log
         if any(one.write.field == "title" for one in log[self._taken :]):

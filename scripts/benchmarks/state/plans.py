@@ -1,7 +1,8 @@
 """Measures shared plans and their conflicts, through the public client.
 
 An item has a title, status, assignee, progress and priority. Processes compare times on the
-machine's monotonic clock. The many replicas are spread over four processes.
+machine's monotonic clock. The many replicas are spread over four processes, and have read the plan
+before they edit it.
 """
 
 from __future__ import annotations
@@ -98,6 +99,8 @@ def latency(url: str, edits: int) -> Figures:
 def _edit_at_once(pipe: Connection, url: str, process: int, replicas: int, edits: int) -> None:
     client, chance = coordq.connect(url), random.Random(process)
     mine = [client.plans.open("many", me=f"agent-{process}-{n}") for n in range(replicas)]
+    for plan in mine:
+        plan.to_dict()
     pipe.send("ready")
     pipe.recv()
     for number in range(edits):
