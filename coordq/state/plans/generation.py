@@ -9,7 +9,7 @@ from typing import Final
 from coordq.causal_clock import CausalRelation
 from coordq.state.plans.edits import PlanEdit, read_edit
 from coordq.state.plans.item_state import AppliedWrite, ItemState
-from coordq.state.plans.loro_document import Clock, LoroDocument, Position
+from coordq.state.plans.loro_document import Clock, EditPosition, LoroDocument
 from coordq.state.plans.records import PlanConflict
 from coordq.state.plans.snapshot import PlanSnapshot
 from coordq.stored_data import log_unreadable
@@ -29,12 +29,12 @@ class PlanGeneration:
         self.readers = set(base.readers)
         self.log: list[AppliedWrite] = []
         """The writes since the snapshot, in the order of their arrival."""
-        self.positions: dict[str, Position] = {}
+        self.positions: dict[str, EditPosition] = {}
         self.next_counter = 0
         self._items: dict[str, ItemState] = {}
         self._base_hashes: dict[str, int] = {}
         """For each item that has changed, its hash in the snapshot."""
-        self._created: dict[str, Position] = {}
+        self._created: dict[str, EditPosition] = {}
 
     def item(self, name: str) -> ItemState:
         """The state of an item or a shared value; an empty one if there is none."""
@@ -102,7 +102,7 @@ class PlanGeneration:
                     self._apply(position, edit)
         return refused + len(parts) - len(intact)
 
-    def _apply(self, position: Position, edit: PlanEdit) -> None:
+    def _apply(self, position: EditPosition, edit: PlanEdit) -> None:
         edit_id = edit.id
         self.positions[edit_id] = position
         latest = edit.number, self.base.generation

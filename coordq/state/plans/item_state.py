@@ -21,7 +21,7 @@ from coordq.state.plans.edits import (
     is_json,
     to_json,
 )
-from coordq.state.plans.loro_document import Position
+from coordq.state.plans.loro_document import EditPosition
 from coordq.state.plans.records import PlanChange
 from coordq.stored_data import check_shape
 
@@ -30,13 +30,13 @@ HISTORY_KEPT: Final = 20
 _OLD_VALUE_MAX: Final = 1024
 """Characters of JSON; a larger value that is no longer current does not survive a trim."""
 _POSITION: Final = attrgetter("position")
-IN_SNAPSHOT: Final = Position(-1, 0, 0)
+IN_SNAPSHOT: Final = EditPosition(-1, 0, 0)
 
 
 class AppliedWrite(NamedTuple):
     """A write with its origin."""
 
-    position: Position
+    position: EditPosition
     write: FieldWrite
     edit: str
     by: str
@@ -73,7 +73,7 @@ class ItemState:
         self.text = ""
         self.history: list[AppliedWrite] = []
         self._removed = IN_SNAPSHOT
-        self._added: Position | None = None
+        self._added: EditPosition | None = None
         self._hash: int | None = None
 
     @property
@@ -107,7 +107,7 @@ class ItemState:
         """The name of who changed a field last, or any field; "" if that is not known."""
         for one in reversed(self.history):
             if one.write.action != "conflict" and field in {"", one.write.field}:
-                return one.by
+                return str(one.by)
         return ""
 
     def has(self, write: FieldWrite) -> bool:

@@ -6,12 +6,12 @@ So errors become UnrecognizedData here, and a document that a delta has broken i
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from coordq.errors import InvalidSetting, UnrecognizedData
+from coordq.json_fields import read_json
 
 WAITING_MAX: Final = 10_000
 """Batches of deltas that may wait for a predecessor."""
@@ -26,7 +26,7 @@ Clock = dict[int, int]
 """A vector clock: how many operations of each peer are included."""
 
 
-class Position(NamedTuple):
+class EditPosition(NamedTuple):
     """The place of an edit. Positions sort alike everywhere, causes before their effects."""
 
     lamport: int
@@ -37,7 +37,7 @@ class Position(NamedTuple):
 class Imported(NamedTuple):
     """What deltas have added: edits in causal order, and each changed text by item."""
 
-    edits: list[tuple[Position, Any]]
+    edits: list[tuple[EditPosition, Any]]
     texts: dict[str, str]
 
 
@@ -92,7 +92,7 @@ class LoroDocument:
         return bool(self._waiting)
 
     @_converted_errors()
-    def clock(self, position: Position | None = None) -> Clock:
+    def clock(self, position: EditPosition | None = None) -> Clock:
         """The vector clock of an edit, or of the whole document."""
         if position is None:
             vector = self._doc.oplog_vv
@@ -110,14 +110,14 @@ class LoroDocument:
         return str(text.to_string())
 
     @_converted_errors()
-    def commit(self, edit: str, start: int) -> Position:
+    def commit(self, edit: str, start: int) -> EditPosition:
         """Appends an edit to the log. start: the first counter after this peer's last edit."""
         self._doc.get_map(_LOG).insert(_LOG, edit)
         self._doc.commit()
         counter = self._doc.oplog_vv.get_last(self.peer)
         change = self._doc.get_change(self._loro.ID(self.peer, counter))
         self._unsaved = self._unsaved[0] if self._unsaved else start, counter + 1
-        return Position(change.lamport + counter - change.id.counter, self.peer, counter)
+        return EditPosition(change.lamport + counter - change.id.counter, self.peer, counter)
 
     @_converted_errors()
     def export(self, since: Clock, until: Clock) -> bytes:
@@ -183,7 +183,7 @@ class LoroDocument:
         after = self._doc.oplog_vv
         if after.get_last(self.peer) != before.get_last(self.peer):
             raise ValueError("a delta claims to come from this replica")
-        log = json.loads(self._doc.export_json_updates(before, after))
+        log = read_json(self._doc.export_json_updates(before, after))
         imported = self._read(log)
         if pending is not None and len(self._waiting) < WAITING_MAX:
             self._waiting[blobs] = {peer: end for peer, (_, end) in pending.inner().items()}
@@ -204,7 +204,7 @@ class LoroDocument:
             for operation in change["ops"]:
                 container, counter = operation["container"], operation["counter"]
                 if container == _LOG_ID:
-                    position = Position(offset + counter, peer, counter)
+                    position = EditPosition(offset + counter, peer, counter)
                     edits.append((position, operation["content"]["value"]))
                 elif container.startswith(_TEXT_ID) and container.endswith(":Text"):
                     items.add(container.removeprefix(_TEXT_ID).removesuffix(":Text"))

@@ -158,7 +158,8 @@ def item_writes(
         elif field == "fields":
             if not isinstance(value, Mapping | None):
                 raise invalid(item, field, value, "a dict")
-            yield from (FieldWrite(item, free_field(item, k), "set", value[k]) for k in value or ())
+            entries = (value or {}).items()
+            yield from (FieldWrite(item, free_field(item, key), "set", one) for key, one in entries)
         elif field == "reads":
             yield from _read_writes(generation, state, _texts(item, field, value))
         else:

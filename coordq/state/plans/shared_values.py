@@ -176,7 +176,8 @@ class SharedSet(StateHandle, MutableSet[str]):
             return isinstance(value, str) and value in state.labels
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._read("labels"))
+        labels: list[str] = self._read("labels")
+        return iter(labels)
 
     def __len__(self) -> int:
         with self._state() as state:
