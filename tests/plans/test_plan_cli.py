@@ -60,6 +60,7 @@ def test_an_item_is_started_detached_and_removed(shell: Shell, tmp_path: Path) -
 
     assert shell.json("plan", "start", "p", "a") == {"item": "a", "id": run, "created": False}
     assert shell.json("plan", "set-milestone", "p", "beta", "a")["expected_ms"]
+    assert "plan detach p a" in shell("plan", "edit", "p", "a", "--status", "done").stderr
     assert shell.json("plan", "detach", "p", "a")["detached"]
     assert shell.json("plan", "remove", "p", "a")["removed"]
     assert "at risk\n  a is not in the plan" in shell("plan", "milestones", "p").stdout

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from coordq.errors import Conflict
 from coordq.interfaces.cli.click_base import SETTINGS, CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.option_mapping import to_options
@@ -161,6 +162,12 @@ def plan_edit(
         raise click.UsageError("There is nothing to change: give an option, such as --status done.")
     plan = _open(cli, name, me)
     found = plan[item]
+    if found.run and fields.keys() & {"status", "progress"}:
+        raise Conflict(
+            f"Item {item!r} takes its status and progress from {found.run}. To set them by hand, "
+            f"run `coordq plan detach {name} {item}` first.",
+            id=found.run,
+        )
     if label or remove_label:
         fields["labels"] = sorted({*found.labels, *label} - set(remove_label))
     found.update(**fields)
