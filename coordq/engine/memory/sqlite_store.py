@@ -93,8 +93,10 @@ class SQLiteStore:
 
     def put(self, rows: Iterable[MemoryRow]) -> None:
         with self._transaction("IMMEDIATE") as db:
-            for row in rows:
-                _put(db, row)
+            stored = {n: row for row in rows if (n := _put(db, row))}
+            # All words at once: FTS5 writes a segment whenever another statement comes between.
+            terms = ((n, indexed_terms(stored[n])) for n in sorted(stored))
+            db.executemany("REPLACE INTO words (rowid, terms) VALUES (?, ?)", terms)
 
     def get(self, ids: Iterable[str]) -> dict[str, MemoryRow]:
         with self._transaction() as db:
@@ -231,6 +233,7 @@ def _connect(path: str) -> sqlite3.Connection:
             Path(path).chmod(0o600)
         db.text_factory = lambda stored: stored.decode(errors="replace")
         db.execute("PRAGMA synchronous = FULL")  # Redis deletes its copy after the commit
+        db.execute("PRAGMA temp_store = MEMORY")
         db.execute("PRAGMA cache_size = -32000")  # KiB
         if not db.execute("PRAGMA user_version").fetchone()[0]:
             _use_write_ahead_log(db)
@@ -255,10 +258,11 @@ def _use_write_ahead_log(db: sqlite3.Connection) -> None:
             return
 
 
-def _put(db: sqlite3.Connection, row: MemoryRow) -> None:
+def _put(db: sqlite3.Connection, row: MemoryRow) -> int:
+    """Stores all but the words. Returns the number of the row, or 0 if it is outdated."""
     forgotten = "SELECT 1 FROM tombstones WHERE id = ? AND version >= ?"
     if db.execute(forgotten, [row.id, row.version]).fetchone():
-        return
+        return 0
     stored = db.execute(
         "SELECT n, version, embedder, vector_key, text FROM entries LEFT JOIN bodies USING (n) "
         "WHERE id = ?",
@@ -266,7 +270,7 @@ def _put(db: sqlite3.Connection, row: MemoryRow) -> None:
     ).fetchone()
     n, version, embedder, vector_key, text = stored or (None, row.version, "", None, row.text)
     if version > row.version:
-        return
+        return 0
     tags = _SEPARATOR.join(("", *row.tags, ""))
     filtered = (row.type, row.scope, row.namespace, tags, row.importance, row.agreement, row.hidden)
     n = db.execute(  # REPLACE does not run the trigger
@@ -274,9 +278,9 @@ def _put(db: sqlite3.Connection, row: MemoryRow) -> None:
         [n, row.id, row.version, *filtered, embedder, vector_key],
     ).lastrowid
     db.execute("REPLACE INTO bodies VALUES (?, ?, ?)", [n, row.text, row.record])
-    db.execute("REPLACE INTO words (rowid, terms) VALUES (?, ?)", [n, indexed_terms(row)])
     if row.vector or text != row.text:
         _set_vector(db, row.id, row.embedder if row.vector else "", row.vector)
+    return int(n or 0)
 
 
 def _set_vector(db: sqlite3.Connection, row_id: str, embedder: str, vector: bytes) -> None:

@@ -44,10 +44,11 @@ class VectorCache:
         if not self._blocks:
             return []
         query = unpack_vector(vector)
-        allowed = np.isin(np.concatenate([block[0] for block in self._blocks]), among or [])
+        held = np.concatenate([block[0] for block in self._blocks])
+        allowed = None if among is None else np.isin(held, among)
         found, scores, start = [], [], 0
         for keys, numbers, scales in self._blocks:
-            rows = slice(None) if among is None else allowed[start : start + len(keys)]
+            rows = slice(None) if allowed is None else allowed[start : start + len(keys)]
             start += len(keys)
             found.append(keys[rows])
             scores.append(np.vecdot(numbers[rows].astype(np.float32), query) * scales[rows])

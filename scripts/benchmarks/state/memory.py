@@ -1,6 +1,6 @@
 """Measures the memory: adding at any size, searching each tier, and duplicates.
 
-Texts have 20 of 30,000 words with the frequencies of a language (Zipf's law, without the 100 stop
+Texts have 20 of nearly 20,000 words, as frequent as in a language (Zipf's law, without 100 stop
 words); a question has three words of a text. Vectors have 768 numbers, like those of the default
 model, but come from a table: the time that a model needs for the question is not included.
 Cold entries are written straight to the store and made known to Redis; all else uses the client.
@@ -9,7 +9,6 @@ Cold entries are written straight to the store and made known to Redis; all else
 from __future__ import annotations
 
 import os
-import random
 import subprocess
 import sys
 import tempfile
@@ -18,7 +17,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import cache, partial
-from itertools import accumulate
+from hashlib import blake2b
 from operator import call
 from typing import Any, Final
 from unittest.mock import patch
@@ -39,8 +38,6 @@ from coordq.state.memory import tier_calls
 from coordq.state.memory.entry import StoredEntry, new_entry
 from coordq.state.memory.rows import to_row
 
-WORDS: Final = [f"word{rank}" for rank in range(100, 30_100)]
-WEIGHTS: Final = list(accumulate(1 / rank for rank in range(100, 30_100)))
 ADDER: Final = """
 import coordq, sys
 with coordq.connect(sys.argv[1], namespace=sys.argv[2]) as client:
@@ -157,7 +154,13 @@ def _client(url: str, store: str = "") -> Iterator[coordq.Client]:
 
 
 def _text(number: int) -> str:
-    return " ".join(random.Random(number).choices(WORDS, cum_weights=WEIGHTS, k=20))
+    draws = memoryview(blake2b(b"%d" % number, digest_size=40).digest()).cast("H")
+    return " ".join(map(_word, draws))
+
+
+@cache
+def _word(draw: int) -> str:
+    return f"word{int(100 * 200 ** (draw / 2**16))}"
 
 
 @cache
