@@ -1,10 +1,10 @@
 --[[
 lib/memory_add: stores one entry; it is the end of a script or function. Needs lib/memory.
 
-`args` holds the arguments of memory/add, and it returns what that script returns.
+It takes the ARGV of memory/add, which may be the parameter of a function, and returns what that script returns.
 ]]
-local root, nonce, id, body, old_id = memory.root, args[1], args[2], args[3], args[10]
-local key, ttl_ms = root .. 'entry:' .. id, tonumber(args[9])
+local root, nonce, id, body, old_id = memory.root, ARGV[1], ARGV[2], ARGV[3], ARGV[10]
+local key, ttl_ms = root .. 'entry:' .. id, tonumber(ARGV[9])
 local state, stored = memory.live(id), memory.row(id)[3]
 
 local function total_bytes()
@@ -34,21 +34,21 @@ if not state then
   local created_us = math.max(now_us, memory.forgotten(id) + 1)
   state = {
     version = created_us - 1, created_us = created_us, count = 0, uses = 0, expires_ms = now, bytes = 0,
-    importance = args[7], namespace = args[4], scope = args[5], type = args[6], superseded_by = '', tags = '',
+    importance = ARGV[7], namespace = ARGV[4], scope = ARGV[5], type = ARGV[6], superseded_by = '', tags = '',
   }
 end
 
 local tags, seen = {}, {}
-for tag in string.gmatch(state.tags .. ',' .. args[8], '[^,]+') do
+for tag in string.gmatch(state.tags .. ',' .. ARGV[8], '[^,]+') do
   if not seen[tag] then seen[tag], tags[#tags + 1] = true, tag end
 end
-if #tags > tonumber(args[13]) then return { 'tags' } end
+if #tags > tonumber(ARGV[13]) then return { 'tags' } end
 
 local tier = ttl_ms > 0 and state.expires_ms > 0 and 'hot' or 'warm'
 local bytes = stored == '' and #body or #stored
 if tier ~= state.tier then
-  local too_many = redis.call('ZCARD', root .. tier) >= tonumber(args[11])
-  if too_many or total_bytes() - state.bytes + bytes > tonumber(args[12]) then return { 'full', tier } end
+  local too_many = redis.call('ZCARD', root .. tier) >= tonumber(ARGV[11])
+  if too_many or total_bytes() - state.bytes + bytes > tonumber(ARGV[12]) then return { 'full', tier } end
 end
 
 if stored == '' then
@@ -66,7 +66,7 @@ else
   redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
 end
 redis.call('ZADD', root .. 'indexed', 0, id)
-if tonumber(args[7]) > tonumber(state.importance) then state.importance = args[7] end
+if tonumber(ARGV[7]) > tonumber(state.importance) then state.importance = ARGV[7] end
 state.tier, state.bytes, state.tags = tier, bytes, table.concat(tags, ',')
 state.count, state.used_ms = state.count + 1, now
 if old and old.superseded_by == '' then

@@ -28,5 +28,4 @@ Returns  {'ok', new, state, body, warm, bytes}
 ]]
 --- @include lib/clock
 --- @include lib/memory
-local args = { unpack(ARGV, 1, #ARGV) }
 --- @include lib/memory_add

@@ -10,28 +10,31 @@ ARGV[2]  shard     whose events these are | "plans" for snapshots of plans
 ARGV[3]  after     the cursor as the caller has read it; "" if there was none
 ARGV[4]  upto      the position of the last of these events
 ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
-ARGV[6]  entries   JSON: for each entry the arguments of memory/add, as texts
+ARGV[6...]         entries: for each the 13 arguments of memory/add
 
 Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
 ]]
 --- @include lib/clock
 --- @include lib/epoch
 --- @include lib/memory
-local RUNS_KEPT, RECORDS_MAX = 32, 2000
+local RUNS_KEPT, RECORDS_MAX, ENTRY_ARGS = 32, 2000, 13
 local cursors = KEYS[1] .. 'recorder:cursors'
 local records, times = KEYS[1] .. 'track-records', KEYS[1] .. 'track-records:times'
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 if (redis.call('HGET', cursors, ARGV[2]) or '') ~= ARGV[3] then return 'moved' end
 
-local function add_entry(args)
+local function add_entry(ARGV)
 --- @include lib/memory_add
 end
 
-local entries = cjson.decode(ARGV[6])
+local entries, size = {}, 0
+for at = 6, #ARGV, ENTRY_ARGS do
+  entries[#entries + 1], size = { unpack(ARGV, at, at + ENTRY_ARGS - 1) }, size + #ARGV[at + 2]
+end
 if entries[1] then
   local bytes = tonumber(redis.call('HGET', memory.root .. 'totals', 'bytes') or 0) or 0
-  bytes = (bytes < 2 ^ 40 and bytes or 0) + #ARGV[6] -- a damaged counter is 0, as in lib/memory_add
+  bytes = (bytes < 2 ^ 40 and bytes or 0) + size -- a damaged counter is 0, as in lib/memory_add
   local warm = redis.call('ZCARD', memory.root .. 'warm') + #entries
   if warm > tonumber(entries[1][11]) or bytes > tonumber(entries[1][12]) then return 'full' end
 end

@@ -126,7 +126,7 @@ def test_workers_leave_tasks_to_the_better_agent(client: Client) -> None:
     def deploy() -> bool:
         task = client.tasks.enqueue("deploy")
         wait_until(lambda: task.get().state.ended)
-        return task.get().result == "good"
+        return bool(task.get().result == "good")
 
     def both_have_run() -> bool:
         deploy()

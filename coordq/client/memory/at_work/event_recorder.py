@@ -6,7 +6,6 @@ where the last one stopped, and a failover of Redis loses both or neither.
 
 from __future__ import annotations
 
-import json
 import logging
 import re
 from collections import Counter
@@ -61,8 +60,8 @@ def record(
         return reply == b"ok"
 
     lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
-    added = json.dumps([list(map(str, calls.add(one).args)) for one in entries], ensure_ascii=False)
-    return Call("recorder/record", 0, (epoch, shard, *span, lines, added), read)
+    added = (value for entry in entries for value in calls.add(entry).args)
+    return Call("recorder/record", 0, (epoch, shard, *span, lines, *added), read)
 
 
 class EventRecorder:
