@@ -24,5 +24,5 @@ redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
 redis.call('ZADD', root .. 'indexed', 0, id)
 redis.call('ZREM', root .. 'review', id)
 state.tier, state.bytes = 'warm', #ARGV[4]
-memory.update(id, state)
+memory.update(id, state, true)
 return 1

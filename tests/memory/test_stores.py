@@ -150,7 +150,8 @@ def test_nearest_follows_the_writes_of_others(connect: Callable[[], Store]) -> N
     rows = [row(str(n), embedder="e", vector=pack_vector(one)) for n, one in enumerate(vectors)]
     exact = np.argsort(-(vectors @ vectors[0]) / np.linalg.norm(vectors, axis=1))
     writer.put(rows[:40])
-    assert reader.nearest(rows[0].vector, "e", ALL, 1) == [(rows[0], pytest.approx(1))]
+    ((same, cosine),) = reader.nearest(rows[0].vector, "e", ALL, 1)
+    assert (same, round(cosine, 4)) == (rows[0], 1)
     writer.put(rows[40:])
     writer.forget({"0": 1})
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sqlite3
+import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -17,7 +18,7 @@ import pytest
 
 import coordq
 from benchmarks.state import memory as benchmark
-from coordq import errors
+from coordq import errors, settings
 from coordq.client.memory.cold_tier import ColdTier
 from coordq.client.memory.tier_mover import TierMover
 from coordq.client.operations.operation import Operation
@@ -32,6 +33,7 @@ from coordq.state.memory.entry import StoredEntry, new_entry
 from coordq.state.memory.retention import HALF_LIFE_MS, TierLimits, merge_key
 from tests.proxy import LossyProxy
 from tests.servers import Server
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
 SETTING = "COORDQ_MEMORY_STORE"
@@ -120,6 +122,7 @@ def test_importance_and_use_decide_the_tier(tiers: Tiers) -> None:
     assert "weaker than 0.05. Its strength is 0.031" in str(memory.explain(plain.id))
 
     memory.search("plain")
+    assert "used since it moved" in memory.explain(plain.id).reason
     tiers.maintain()
     assert tiers.found("plain") == {"plain": "warm"}
     assert tiers.found(tiers=["cold"]) == {}
@@ -183,7 +186,7 @@ def test_anything_may_happen_before_any_step(tiers: Tiers, event: str) -> None:
 @pytest.mark.usefixtures("store")
 def test_each_reply_may_be_lost(proxy: LossyProxy, namespace: str) -> None:
     """Every script of a round runs twice, with one effect. Then Redis loses all that it has."""
-    seen = set()
+    seen, tiers = set(), Tiers(proxy.url, namespace)
 
     def drop(step: object) -> None:
         if isinstance(step, Call) and step.script not in seen:
@@ -192,7 +195,7 @@ def test_each_reply_may_be_lost(proxy: LossyProxy, namespace: str) -> None:
             tiers.engine.execute(0, "SCRIPT", "LOAD", script.source)
             proxy.drop_reply(script.sha.encode())
 
-    with closing(Tiers(proxy.url, namespace)) as tiers:
+    with closing(tiers):
         memory, mover = tiers.memory, TierMover(tiers.cold)
         kept, _ = memory.add("the twin"), memory.add("twin")
         tiers.cold.limits = TierLimits(warm=0)
@@ -215,6 +218,7 @@ def test_a_replaced_leader_changes_nothing(tiers: Tiers) -> None:
     entry = tiers.memory.add("old", importance=0).entry
     tiers.maintain()
 
+    stale: Call[Any]
     for stale in (
         tier_calls.bind_store("6", "", "x", "x"),
         tier_calls.move("6", "x", "drop", [entry]),
@@ -441,6 +445,33 @@ def test_the_leader_embeds_again_off_its_event_loop(
     assert asyncio.run(lead()) == ["cold"]
     assert on_loop & {"sqlite_store", "postgres_store", "cold_tier"} == {"cold_tier"}
     assert tiers.memory.using(embedder=lambda texts: [[1, 2]] * len(texts)).embed() == 1
+
+
+def test_superseded_rows_do_not_crowd_out_others(tiers: Tiers) -> None:
+    """Redis hides a superseded cold entry at once, and the leader tells the store."""
+    old = tiers.memory.add("port 80", importance=0)
+    tiers.maintain()
+    tiers.memory.supersede(old.id, "port 443", importance=1)
+    assert tiers.found("port") == {"port 443": "warm"}
+    tiers.maintain()
+
+    assert tiers.run(tiers.cold.open())[0].get([old.id])[old.id].hidden
+
+
+def test_a_real_supervisor_shares_the_file_of_the_embedded_server(tmp_path: Path) -> None:
+    """Without any setting, and with several shards. What it moved outlives its kill -9."""
+    url = f"embedded://{tmp_path}/data?shards=2"
+    with closing(Tiers(url, "team")) as tiers:
+        tiers.memory.add("trivia", importance=0)
+        environment = settings.environment(COORDQ_URL=url, COORDQ_NAMESPACE="team")
+        command = [sys.executable, "-m", "coordq", "supervisor"]
+        with subprocess.Popen(command, env=environment, cwd=tmp_path) as supervisor:
+            try:
+                wait_until(lambda: tiers.memory.stats().cold, what="a cold entry")
+            finally:
+                supervisor.kill()
+
+        assert (tiers.found("trivia"), tiers.rows()) == ({"trivia": "cold"}, ["trivia"])
 
 
 def test_the_benchmarks_run(redis_url: str) -> None:

@@ -14,7 +14,7 @@ from coordq.client.operations.operation import Operation, RedisCommand, StoreCom
 from coordq.engine import keys
 from coordq.engine.call import Argument
 from coordq.engine.memory import memory_keys
-from coordq.engine.memory.choose_store import SETTING, ChosenStore, choose_store
+from coordq.engine.memory.choose_store import ENV_VAR, ChosenStore, choose_store
 from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import ColdStoreUnreachable, InvalidSetting, Refused, WrongColdStore
@@ -79,7 +79,7 @@ class ColdTier:
             ours = "another store of that name" if chosen.shown == status.shown else chosen.shown
             raise WrongColdStore(
                 f"The cold entries of this memory are in {status.shown}, and this process has "
-                f"{ours}. Give all clients and supervisors the same {SETTING}; only Postgres "
+                f"{ours}. Give all clients and supervisors the same {ENV_VAR}; only Postgres "
                 "serves several machines. If that store is lost, call memory.adopt_cold_store().",
                 store=status.shown,
             )
@@ -165,7 +165,7 @@ class ColdTier:
         return (
             f"Redis, which keeps {self.limits.cold:,} cold entries or "
             f"{self.limits.cold_bytes >> 20} MiB and then deletes the weakest ({status.dropped:,} "
-            f"so far). To keep all, give clients and supervisors {SETTING}=postgres://..."
+            f"so far). To keep all, give clients and supervisors {ENV_VAR}=postgres://..."
         )
 
     def explain(self, entry: MemoryEntry) -> Operation[retention.TierExplanation]:
@@ -177,7 +177,8 @@ class ColdTier:
             merged = all((yield self.command("HMGET", memory_keys.memory_merged, *both)))
         in_redis = yield self.command("ZSCORE", memory_keys.memory_indexed, entry.id)
         place = "Redis" if in_redis is not None else status.shown or "the cold store"
-        return retention.explain(entry, status.now_ms, place, merged=merged)
+        used = yield self.command("ZSCORE", memory_keys.memory_review, entry.id)
+        return retention.explain(entry, status.now_ms, place, merged=merged, used=bool(used))
 
     def close(self) -> None:
         """Closes the connection to the store. It blocks."""

@@ -11,7 +11,7 @@ from coordq.engine.memory.rows import MemoryStoreProtocol
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import InvalidSetting
 
-SETTING: Final = "COORDQ_MEMORY_STORE"
+ENV_VAR: Final = "COORDQ_MEMORY_STORE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,16 +40,16 @@ def choose_store(address: RedisURL) -> ChosenStore:
         return ChosenStore(SQLiteStore(file), url, file)
     if not url.startswith(("postgres://", "postgresql://")):
         raise InvalidSetting(
-            f"{SETTING} names no store. Use postgres://host/database, sqlite:///absolute/folder "
+            f"{ENV_VAR} names no store. Use postgres://host/database, sqlite:///absolute/folder "
             "or redis.",
-            setting=SETTING,
+            setting=ENV_VAR,
         )
     try:
         from coordq.engine.memory.postgres_store import PostgresStore
     except ImportError as error:
         raise InvalidSetting(
-            f"{SETTING} names Postgres, and its driver is missing. Install coordq[postgres].",
-            setting=SETTING,
+            f"{ENV_VAR} names Postgres, and its driver is missing. Install coordq[postgres].",
+            setting=ENV_VAR,
         ) from error
     store = PostgresStore(url, address.namespace)
     return ChosenStore(store, store.shown)

@@ -95,15 +95,21 @@ def merge_key(entry: MemoryEntry) -> str:
     return blake2b(same.encode(), digest_size=16).hexdigest()
 
 
-def explain(entry: MemoryEntry, now_ms: int, store: str, *, merged: bool) -> TierExplanation:
-    """Says why an entry is in its tier. store: where it is if it is cold."""
+def explain(
+    entry: MemoryEntry, now_ms: int, store: str, *, merged: bool, used: bool
+) -> TierExplanation:
+    """Says why an entry is in its tier.
+
+    store: where it is if it is cold. used: whether the leader has yet to see a use of a cold one.
+    """
     now, half_life = strength(entry, now_ms), half_life_ms(entry)
     reason = f"It is {entry.tier}, in {store if entry.tier == 'cold' else 'Redis'}: "
     if entry.expires_ms:
         reason += f"its time to live ends in {format_duration(max(0, entry.expires_ms - now_ms))}."
     else:
+        cause = _cause(entry, now, merged=merged, used=used)
         reason += (
-            f"{_cause(entry, now, merged=merged)}. Its strength is {now:.2g}: importance "
+            f"{cause}. Its strength is {now:.2g}: importance "
             f"{entry.importance:g}, unused for {format_duration(max(0, now_ms - entry.used_ms))}, "
             f"halved every {format_duration(half_life)} after {pluralize(entry.count, 'add')} and "
             f"{pluralize(entry.uses, 'use')}."
@@ -111,7 +117,7 @@ def explain(entry: MemoryEntry, now_ms: int, store: str, *, merged: bool) -> Tie
     return TierExplanation(entry.id, entry.tier, now, round(half_life), reason)
 
 
-def _cause(entry: MemoryEntry, now: float, *, merged: bool) -> str:
+def _cause(entry: MemoryEntry, now: float, *, merged: bool, used: bool) -> str:
     due = ", so the leading supervisor will make it cold" if entry.tier == "warm" else ""
     if entry.superseded_by:
         return f"it was {'merged into' if merged else 'superseded by'} {entry.superseded_by}{due}"
@@ -120,6 +126,6 @@ def _cause(entry: MemoryEntry, now: float, *, merged: bool) -> str:
     if entry.tier == "warm":
         left = format_duration(half_life_ms(entry) * math.log2(now / WARM_STRENGTH))
         return f"without use it stays for {left}, unless stronger entries fill the tier"
-    if entry.used_ms * 1000 > entry.version:
+    if used:
         return "it was used since it moved, and becomes warm unless stronger entries fill that tier"
     return "stronger entries filled the warm tier"
