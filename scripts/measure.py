@@ -73,9 +73,10 @@ def measure(root: Path) -> CodeSize:
     tests = [one for path in sources["tests"] for one in _functions(path) if _is_test(one)]
     code = sum(folders[name].lines for name in ("coordq", "workers", "lua"))
     graph = grimp.build_graph("coordq", cache_dir=None, exclude_type_checking_imports=True)
-    depth, cycles = _depth_and_cycles(
+    _, cycles = _depth_and_cycles(
         {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}
     )
+    depth, _ = _depth_and_cycles({m: _loaded_with(root, graph, m) for m in graph.modules})
     return CodeSize(
         folders=folders,
         import_depth=depth,
@@ -185,6 +186,19 @@ def _longest_file(root: Path) -> str:
 
 
 # ---------------------------------------------------------------- what imports what
+
+
+def _loaded_with(root: Path, graph: grimp.ImportGraph, module: str) -> set[str]:
+    """What a module imports at its top level, and not only when one of its functions is called."""
+    path = root.joinpath(*module.split("."))
+    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    lines = source.read_text(encoding="utf-8").split("\n")
+    return {
+        target
+        for target in graph.find_modules_directly_imported_by(module)
+        for found in graph.get_import_details(importer=module, imported=target)
+        if not lines[found["line_number"] - 1].startswith(" ")
+    }
 
 
 def _depth_and_cycles(imports: dict[str, set[str]]) -> tuple[int, list[list[str]]]:
