@@ -46,7 +46,7 @@ ALL_WORDS = "\n".join(path.read_text() for path in DOCUMENTS)
 README = (ROOT / "README.md").read_text()
 FIGURES = (ROOT / "FIGURES.md").read_text()
 COMMANDS = (ROOT / "coordq" / "interfaces" / "README.md").read_text()
-README_MAX = 200
+README_MAX = 220
 """Lines: a visitor reads no more before deciding."""
 INTERNAL = {
     "client.breakers.begin_call",

@@ -11,7 +11,7 @@ from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol, RowFilter
 from coordq.errors import ReadOnly, RedisFull
 from coordq.state.memory import calls
 from coordq.state.memory.entry import MemoryEntry
-from coordq.state.memory.ranking import rank, with_compounds
+from coordq.state.memory.ranking import ScoredRows, rank, with_compounds
 from coordq.state.memory.rows import from_row
 from coordq.stored_data import read_each
 
@@ -32,14 +32,14 @@ class MemorySearch:
     vector: bytes = b""
     embedder: str = ""
     min_similarity: float = 0.0
-    by_words: list[tuple[MemoryRow, float]] = field(default_factory=list)
+    by_words: list[ScoredRows] = field(default_factory=list)
     by_meaning: list[tuple[MemoryRow, float]] = field(default_factory=list)
 
     def collect(self, stores: Iterable[MemoryStoreProtocol]) -> None:
         """Adds the candidates of some stores. It blocks."""
         amount = self.limit + EXTRA_CANDIDATES
         for store in stores:
-            self.by_words += store.match(with_compounds(self.text), self.where, amount)
+            self.by_words.append(store.match(with_compounds(self.text), self.where, amount))
             if self.vector:
                 nearest = store.nearest(self.vector, self.embedder, self.where, amount)
                 self.by_meaning += [hit for hit in nearest if hit[1] >= self.min_similarity]

@@ -1,9 +1,9 @@
 """Orders the candidates of a search, whichever stores they come from.
 
-The scores of two full-text indexes cannot be compared, so all candidates are scored again, by
-trigrams of characters (McNamee and Mayfield, 2004). That order and the one by meaning are joined by
-reciprocal rank fusion (Cormack, Clarke and Buettcher, 2009). The constants were chosen on the
-tuning half of the labelled questions.
+The scores of two full-text indexes cannot be compared, so all candidates are also scored by
+trigrams of characters (McNamee and Mayfield, 2004), which gives them one scale. That order and the
+one by meaning are joined by reciprocal rank fusion (Cormack, Clarke and Buettcher, 2009). The
+constants were chosen on the tuning half of the labelled questions.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import pairwise
+from itertools import chain, pairwise
 from math import log
 from typing import Final
 
@@ -37,19 +37,21 @@ def with_compounds(text: str) -> str:
     return " ".join((text, *(word for word in joined if word.isalpha())))
 
 
-def rank(text: str, by_words: ScoredRows, by_meaning: ScoredRows) -> list[MemoryRow]:
+def rank(text: str, by_words: Sequence[ScoredRows], by_meaning: ScoredRows) -> list[MemoryRow]:
     """Returns the newest version of each row, best first; for a blank text the newest first.
+
+    by_words: the full-text matches of each store.
 
     Of rows that fit equally well the more important one is first, then the newer one.
     """
-    found = sorted((row for row, _ in (*by_words, *by_meaning)), key=lambda row: row.version)
+    found = sorted((row for row, _ in chain(*by_words, by_meaning)), key=lambda row: row.version)
     rows = {row.id: row for row in found}
     newest_first = sorted(rows.values(), key=lambda row: -row.version)
     if not text.strip():
         return newest_first
     fused = dict.fromkeys(rows, 0.0)
     for scores in (
-        _word_scores(query_terms(text), {row.id: rows[row.id] for row, _ in by_words}),
+        _word_scores(query_terms(text), by_words),
         {row.id: similarity for row, similarity in by_meaning},
     ):
         places: dict[float, int] = {}
@@ -58,7 +60,18 @@ def rank(text: str, by_words: ScoredRows, by_meaning: ScoredRows) -> list[Memory
     return sorted(newest_first, key=lambda row: (-fused[row.id], -row.importance))
 
 
-def _word_scores(terms: Sequence[str], rows: Mapping[str, MemoryRow]) -> dict[str, float]:
+def _word_scores(terms: Sequence[str], stores: Sequence[ScoredRows]) -> dict[str, float]:
+    """Adds the store's own score to that by trigrams, scaled so that the best of both are equal."""
+    by_trigrams = _trigram_scores(terms, {row.id: row for row, _ in chain(*stores)})
+    scores = {}
+    for matches in filter(None, stores):
+        best = max(score for _, score in matches) or 1.0
+        scale = max(by_trigrams[row.id] for row, _ in matches)
+        scores |= {row.id: by_trigrams[row.id] + score / best * scale for row, score in matches}
+    return scores
+
+
+def _trigram_scores(terms: Sequence[str], rows: Mapping[str, MemoryRow]) -> dict[str, float]:
     """Each term adds its trigrams that a row has, weighted by how few candidates have them."""
     texts = {row_id: _compared_text(row, terms) for row_id, row in rows.items()}
     scores = dict.fromkeys(rows, 0.0)
