@@ -43,6 +43,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--tasks", type=int, default=5_000, help="how many; %(default)s")
     add("--flows", type=float, default=0.1, help="share of more tasks in flows, 0 to 0.9")
     add("--messages", type=float, default=0.2, help="messages and turns for each task, 0 to 10")
+    add("--no-state", dest="state", action="store_false", help="no shared plan and no memory")
     add("--faults", type=int, default=40, help="how many; %(default)s")
     add("--seed", type=int, help="the same seed plans the same faults; random by default")
     add("--engine", choices=ENGINES, default="single", help="how Redis runs; %(default)s")

@@ -185,6 +185,36 @@ BUGS: Final = {
         "  if verdict == 'p' then verdict = 'd' end\n  if verdict == 'r' then\n",
         frozenset({"unread"}),
     ),
+    "plan-drops-delta": PlantedBug(
+        "lua/plan/exchange.lua",
+        "= append_delta(last, delta)",
+        "= append_delta(last, now % 2 == 0 and '' or delta)",
+        frozenset({"converged", "edit-lost"}),
+    ),
+    "plan-repeats-edits": PlantedBug(
+        "coordq/state/plans/replica.py",
+        "if not new.has_edit(own.edit.id):",
+        "if own.edit.number == 1 or not new.has_edit(own.edit.id):",
+        frozenset({"increment"}),
+    ),
+    "plan-repeats-conflicts": PlantedBug(
+        "lua/plan/add_conflicts.lua",
+        "redis.call('SADD', ids, ARGV[at]) == 1",
+        "redis.call('SADD', ids, ARGV[at]) >= 0",
+        frozenset({"conflict"}),
+    ),
+    "memory-cold-is-new": PlantedBug(
+        "lua/lib/memory_add.lua",
+        "local new = state and 0 or 1",
+        "local new = state and state.tier ~= 'cold' and 0 or 1",
+        frozenset({"duplicate"}),
+    ),
+    "memory-no-tombstone": PlantedBug(
+        "lua/memory/forget.lua",
+        "if not state or state.tier ~= 'hot' then",
+        "if false then",
+        frozenset({"forgotten"}),
+    ),
 }
 
 

@@ -15,6 +15,7 @@ from chaos.checks.violation import Violation
 from chaos.faults import InjectedFault
 from chaos.history.bus_history import ListenerRun
 from chaos.history.history import FLOW_TASK, History, TaskRun
+from chaos.history.state_history import StateHistory
 from chaos.settings import ChaosSettings
 
 SHOWN_MAX: Final = 20
@@ -169,6 +170,7 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "of them proven to be acknowledged": proven,
         "redelivered": sum(run.attempt > 1 for run in history.bus.runs),
         "dead letters of messages": len(history.final_state.bus.dead_letters),
+        **_state_figures(history.state),
         "claims": sum(timeline.runs for timeline in timelines),
         "executions": len(history.runs),
         "executed to the end more than once": sum(times > 1 for times in complete.values()),
@@ -183,6 +185,24 @@ def _figures(history: History, result: CheckResult) -> dict[str, float | int]:
         "stuck": by_rule["stuck"],
         "violations": len(result.violations),
         "lost by failovers": len(result.excused),
+    }
+
+
+def _state_figures(state: StateHistory) -> dict[str, int]:
+    calls = Counter("unknown" if call.found is None else call.kind for call in state.calls)
+    tiers = [tier for final in state.memories[:1] for _, _, tier in final.entries]
+    return {
+        "plan: rounds of edits acknowledged": sum(
+            {one.replica: one.rounds for one in state.syncs}.values()
+        ),
+        "plan: trims": max((one.trims for one in state.replicas), default=0),
+        "plan: conflicts": max((len(one.conflicts) for one in state.replicas), default=0),
+        "plan: replicas compared": len(state.replicas),
+        "memory: adds acknowledged": calls["add"],
+        "memory: forgets acknowledged": calls["forget"],
+        "memory: reads": calls["get"] + calls["search"],
+        "memory: unknown outcomes": calls["unknown"],
+        "memory: cold entries": tiers.count("cold"),
     }
 
 

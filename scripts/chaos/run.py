@@ -149,8 +149,9 @@ class _ScheduleRunner:
         began = clock.monotonic()
         for fault in self._schedule:
             self._call_at(began + fault.at_s, partial(self._begin, fault))
-        while self._queue:
+        while self._queue or clock.monotonic() < began + self._system.settings.load_s:
             self._tick()
+        self._system.end_state_workload()
         self._progress_at = clock.monotonic()
         while self._times_empty < TIMES_EMPTY and not self._is_stalled():
             self._tick()

@@ -37,6 +37,8 @@ class ChaosSettings:
     """The share of all tasks that comes in flows, on top of `tasks`."""
     messages: float = 0.2
     """Messages and turns of sessions for each of `tasks`."""
+    state: bool = True
+    """Whether the producers also edit a shared plan and use the memory."""
     supervisors: int = 2
     producers: int = 2
     duration_s: float = 0.0
@@ -89,6 +91,11 @@ class ChaosSettings:
     def load_s(self) -> float:
         """How long tasks are enqueued and faults begin."""
         return self.duration_s or max(10.0, self.faults * FAULT_EVERY_S, self.tasks / RATE)
+
+    @property
+    def state_round_s(self) -> float:
+        """The time between rounds on plan and memory: longer in long runs, as the plan grows."""
+        return max(0.25, self.load_s / 600) if self.state else 0.0
 
     @property
     def targets(self) -> Targets:

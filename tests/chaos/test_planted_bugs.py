@@ -34,11 +34,14 @@ SETTINGS: dict[str, Any] = {
     "duration_s": 6.5,
     "lease_s": 1.0,
     "messages": 0.5,
+    "state": False,
     "only": FAULTS,
 }
+WITH_STATE = {"state": True, "producers": 2, "tasks": 50, "workers": 1, "faults": 0}
 SETTINGS_OF: dict[str, dict[str, Any]] = {
     "early-group-cleanup": {"duration_s": 30},
     "no-other-version": {"duration_s": 12, "tasks": 2000, "faults": 0},
+    **{bug: WITH_STATE for bug in BUGS if bug.startswith(("plan-", "memory-"))},
 }
 """More settings for single bugs: the leader cleans up every ten seconds, and a worker of the other
 version must be alive for some seconds."""

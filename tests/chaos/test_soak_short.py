@@ -31,7 +31,7 @@ def test_nothing_is_lost_while_everything_fails(tmp_path: Path) -> None:
     """Kills, pauses, cut connections, lost replies, a Redis that dies: every guarantee holds.
 
     This includes flows, limits and messages: some tasks are in flows, some wait for slots, and
-    agents exchange messages of all kinds.
+    agents exchange messages of all kinds. The producers also share a plan and a memory.
     """
     settings = ChaosSettings(
         tasks=TASKS, faults=FAULTS, seed=20, duration_s=36, folder=tmp_path / "run"
@@ -54,6 +54,10 @@ def test_nothing_is_lost_while_everything_fails(tmp_path: Path) -> None:
     assert figures["messages acknowledged"] > 0
     assert figures["turns acknowledged"] > 0
     assert figures["rejected by full channels at first"] > 0
+    assert figures["plan: replicas compared"] == 3 * settings.producers
+    for name in ("plan: trims", "plan: conflicts", "memory: forgets acknowledged"):
+        assert figures[name] > 0, name
+    assert figures["memory: cold entries"] > 0
     groups = {run.group.partition(":")[0] for run in read_history(tmp_path / "run").bus.runs}
     boxes = {f"{PRODUCER_MAILBOX}{number}" for number in range(settings.producers)}
     assert groups == {UNORDERED, ORDERED, FANOUT, SLOW, CATALOG, f"@{CATALOG}", *MAILBOXES, *boxes}

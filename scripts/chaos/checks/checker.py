@@ -32,6 +32,13 @@
 | `capacity` | a channel never holds more messages than its capacity |
 | `group-counters` | a group ended each message once, and counted each delivery |
 | `session` | no turn is lost or said twice; participants get them in order, one at a time |
+| `converged` | all replicas of the plan end with one digest, and none has reported a difference |
+| `edit-lost` | the plan has every acknowledged field, label and increment |
+| `increment` | no increment of a plan's counter counts twice |
+| `conflict` | no lost write of a plan is reported twice |
+| `entry-lost` | an acknowledged memory entry is found, in whichever tier, until it is forgotten |
+| `duplicate` | a fact has one entry, at most one add hears that it is new, and none counts twice |
+| `forgotten` | a forgotten entry is not found, until it is added again |
 | `traceback` | no worker and no supervisor had an unexpected error |
 | `exit` | no process ended by itself |
 
@@ -50,7 +57,8 @@ the journals.
 What a failover of Redis lost is removed from the history, except that fences still have to grow. A
 task, flow, message or turn that was acknowledged in the lost period may be missing, and a message
 whose acknowledgement was lost comes again: these violations are `excused`. A flow of which
-something was lost may end in another way than its shape says, but it must end.
+something was lost may end in another way than its shape says, but it must end. `plans` and `memory`
+say what a failover excuses there.
 """
 
 from __future__ import annotations
@@ -67,7 +75,9 @@ from chaos.checks.flows import check_flows, never_started
 from chaos.checks.group_counters import check_group_counters
 from chaos.checks.leaders import check_leaders
 from chaos.checks.limits import check_limits
+from chaos.checks.memory import check_memory
 from chaos.checks.messages import check_messages
+from chaos.checks.plans import check_plans
 from chaos.checks.sessions import check_sessions
 from chaos.checks.spawned_tasks import check_spawned_tasks
 from chaos.checks.task_timeline import TaskTimeline, check_timelines
@@ -114,6 +124,8 @@ def check(history: History) -> CheckResult:
 
 
 def _is_excused(history: History, never_started: set[str], violation: Violation) -> bool:
+    if violation.excused:
+        return True
     if violation.subject in never_started:
         return violation.rule in {"lost", "stuck", "flow"}
     if violation.window is not None:
@@ -299,4 +311,6 @@ RULES: tuple[Callable[[History, dict[str, TaskTimeline]], Iterator[Violation]], 
     check_deliveries,
     check_group_counters,
     check_sessions,
+    check_plans,
+    check_memory,
 )

@@ -18,6 +18,8 @@ class Violation:
     window: tuple[int, int, int] | None = None
     """(shard, from, to) in ms of the machine's monotonic clock: a failover that lost writes of that
     period excuses the violation. None when nothing does."""
+    excused: bool = False
+    """Whether the rule itself has found a failover that excuses it."""
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON."""

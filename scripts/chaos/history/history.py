@@ -12,6 +12,7 @@ from typing import Final
 from chaos.history.bus_history import BusFinalState, BusHistory
 from chaos.history.journal import all_lines, lines
 from chaos.history.order_history import OrderHistory
+from chaos.history.state_history import StateHistory
 from coordq.ids import shard_of
 from coordq.terminal import CONTINUATION
 from coordq.work.events import Event
@@ -96,6 +97,7 @@ class History:
     bus: BusHistory = field(default_factory=BusHistory)
     """Messages and turns of sessions."""
     orders: OrderHistory = field(default_factory=OrderHistory)
+    state: StateHistory = field(default_factory=StateHistory)
     events: dict[int, list[Event]] = field(default_factory=dict)
     """By shard, in the order of the stream, without those that failovers lost."""
     rolled_back_events: dict[int, list[list[Event]]] = field(default_factory=dict)
@@ -145,6 +147,7 @@ def read_history(folder: Path) -> History:
     history = History()
     _read_producers(history, all_lines(folder, "producer-*.journal"))
     _read_runs(history, all_lines(folder, "run-*.journal"))
+    history.state.read(all_lines(folder, "state-*.journal"))
     for path in sorted([*folder.glob("worker-*.log"), *folder.glob("supervisor-*.log")]):
         history.tracebacks += [(path.stem, error) for error in _tracebacks(path)]
     for path in sorted(folder.glob("tail-*.journal")):

@@ -13,6 +13,13 @@ A producer
     published <id> <producer> <stream> <receivers> <requested ms> <ms>
     channel-full <channel> <rejected messages>
     turn-said <id> <producer> <stream> <turn> <requested ms> <ms>
+A producer's thread for the plan and the memory
+    state-began, state-finished <producer>
+    plan-synced <replica> <rounds> <began ms> <ms>
+    plan-final <replica> <state, JSON> <began ms> <ms>
+    memory-calling <kind> <fact> <ms>
+    memory-returned <entries found> <ms>
+    memory-final <entries, JSON> <began ms> <ms>
 A handler
     run-began <id> <fence> <attempt> <ms>
     run-ended <id> <fence> <outcome> <ms>
@@ -31,6 +38,8 @@ An event tailer
     event <at> <kind> <subject> <version> <fence> <queue> <name> <detail>
     gap <last entry read> <oldest entry>
     rewind <oldest entry>
+The replication monitor
+    replicated <since ms> <until ms>
 """
 
 from __future__ import annotations

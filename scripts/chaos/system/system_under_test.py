@@ -32,6 +32,7 @@ from chaos.workload.listeners import (
     VISIBILITY_S,
 )
 from chaos.workload.producer_options import ProducerOptions
+from chaos.workload.shared_state import FAULTS_ENDED, create_plan
 from chaos.workload.tasks import LIMITS
 from coordq import clock
 from coordq.bus.channel import mailbox
@@ -159,6 +160,9 @@ class SystemUnderTest:
             self._env = process_tree.environment(**copy_code_with_bug(settings.bug, folder / "bug"))
         if settings.consensus:
             self._env["COORDQ_CONSENSUS"] = self.voters.url
+        if settings.state:
+            self._env["COORDQ_MEMORY_STORE"] = f"sqlite://{folder}"
+            create_plan(self.client)
         self._add_processes(self._env)
         for process in self.processes.values():
             if process.kind != "producer":
@@ -181,6 +185,10 @@ class SystemUnderTest:
             arguments = [self.redis.url, NAMESPACE, str(shard), journal]
             command = self._module("chaos.history.event_tailer", *arguments)
             self._add(f"tailer-{shard}", "tailer", command, env)
+        if self.settings.engine == "sentinel":
+            journal, ports = str(self.folder / "state-replication.journal"), self.redis.ports[1:]
+            command = self._module("chaos.history.replication_monitor", journal, *map(str, ports))
+            self._add("replication-monitor", "tailer", command, env)
         for name in targets.names("worker"):
             skew = self.clocks[name] = ClockSkew(self.folder, name)
             self.deploy(name)
@@ -253,6 +261,7 @@ class SystemUnderTest:
             durability=settings.durability,
             flows=settings.flows,
             messages=settings.messages,
+            state_round_s=settings.state_round_s,
         )
         return self._module("chaos.workload.producer", options.to_text())
 
@@ -280,6 +289,10 @@ class SystemUnderTest:
     def _has_enqueued(self, producer: RestartableProcess) -> bool:
         journals = self.folder.glob(f"{producer.name}-*.journal")
         return producer.is_finished or any(path.stat().st_size for path in journals)
+
+    def end_state_workload(self) -> None:
+        """Lets the producers record the final plan and memory. Call it after the last fault."""
+        (self.folder / FAULTS_ENDED).touch()
 
     def of_kind(self, kind: str) -> list[RestartableProcess]:
         """All processes of one kind."""

@@ -23,6 +23,7 @@ from chaos.workload.flows import FlowProducer
 from chaos.workload.messages import MessageProducer
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import RETRY_S, retry_until_accepted
+from chaos.workload.shared_state import SharedStateThread
 from chaos.workload.tasks import PlannedTask, planned_tasks
 from coordq import clock
 from coordq.client.client import Client
@@ -66,6 +67,9 @@ class Producer:
     def run(self) -> None:
         """Enqueues everything, at the rate of its options."""
         options, began, before = self._options, clock.monotonic(), self.done
+        shared_state = SharedStateThread(options)
+        if options.state_round_s:
+            shared_state.start()
         with self._connect() as client:
             while self.done < options.tasks:
                 self._keep_up(client)
@@ -76,6 +80,8 @@ class Producer:
                 time.sleep(TICK_S)
             self._keep_up(client)
             self._messages.finish(client)
+        if options.state_round_s:
+            shared_state.join()
 
     def _keep_up(self, client: Client) -> None:
         options = self._options

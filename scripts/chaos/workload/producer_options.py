@@ -26,6 +26,8 @@ class ProducerOptions:
     """The share of the tasks that come in flows."""
     messages: float = 0.2
     """Messages and turns of sessions for each task."""
+    state_round_s: float = 0.0
+    """The time between two rounds of work on the plan and the memory; 0 for none."""
 
     def to_text(self) -> str:
         """The options as one argument of a command."""
