@@ -223,7 +223,7 @@ class BreakerNotFound(NotFound):
     """No circuit breaker has this subject: it has no calls and no settings yet."""
 
 
-class ItemNotFound(NotFound):
+class PlanItemNotFound(NotFound):
     """The plan has no item with this id."""
 
 
@@ -239,7 +239,7 @@ class MessageNotFound(NotFound):
     """The message is too old, had no receivers, or was never published. Check its id."""
 
 
-class EntryNotFound(NotFound):
+class MemoryEntryNotFound(NotFound):
     """No memory entry has this id. Check it; or the entry was forgotten, or has expired."""
 
 

@@ -16,7 +16,7 @@ import coordq
 from benchmarks.state import memory_quality
 from coordq import Client, ExpertVote, MemoryEntry
 from coordq.client.sync_api.state.memory import MemoryAPI
-from coordq.errors import CoordqError, EntryNotFound
+from coordq.errors import CoordqError, MemoryEntryNotFound
 from coordq.state.memory import calls
 from coordq.state.memory.entry import ENTRY_BYTES_MAX
 from tests.waiting import wait_until
@@ -105,7 +105,7 @@ def test_a_hot_entry_expires_without_a_supervisor(memory: MemoryAPI) -> None:
     added = memory.add("note", ttl=0.1)
     wait_until(lambda: not memory.search("note"), what="the end of the entry")
 
-    with pytest.raises(EntryNotFound):
+    with pytest.raises(MemoryEntryNotFound):
         memory.get(added.id)
     assert memory.stats().hot == 0
     assert memory.add("note").new
@@ -259,7 +259,7 @@ BAD: list[tuple[Callable[[Any], object], str, str]] = [
     (lambda m: m.search(limit=0), OPTION, "from 1 to 1,000"),
     (lambda m: m.search(tiers="cool"), OPTION, "hot, warm, cold"),
     (lambda m: m.forget("17"), NAME, "32 hexadecimal digits"),
-    (lambda m: m.supersede("0" * 32, "x"), "entry-not-found", "has no entry"),
+    (lambda m: m.supersede("0" * 32, "x"), "memory-entry-not-found", "has no entry"),
     (lambda m: m.supersede(m.search()[0].id, "KNOWN"), ENTRY, "supersede itself"),
     (lambda m: m.trace("t", -1, "", success=True, duration_ms=1), ENTRY, "or their number"),
     (lambda m: m.trace("t", 1, "", "yes", 1), ENTRY, "True or False"),

@@ -381,7 +381,7 @@ def starts(options: Any = None, /, **fields: Any) -> Callable[[Plan], object]:
 
 
 BAD_INPUTS: list[tuple[str, str, Callable[[Any], object]]] = [
-    ("item-not-found", "'x'", lambda plan: plan.start("x")),
+    ("plan-item-not-found", "'x'", lambda plan: plan.start("x")),
     ("invalid-plan-edit", "neither a task nor a flow", starts()),
     ("invalid-plan-edit", "both a task and a flow", starts(task="t", flow=FLOW)),
     ("invalid-name", "two words", starts(task="two words")),
@@ -397,7 +397,7 @@ BAD_INPUTS: list[tuple[str, str, Callable[[Any], object]]] = [
     ("invalid-plan-edit", "needs=", lambda plan: plan.set_milestone("m", needs=[])),
     ("invalid-plan-edit", "needs=", lambda plan: plan.set_milestone("m", needs="a")),
     ("invalid-plan-edit", "name", lambda plan: plan.set_milestone(" ", needs=["a"])),
-    ("item-not-found", "'x'", lambda plan: plan.set_milestone("m", needs=["x"])),
+    ("plan-item-not-found", "'x'", lambda plan: plan.set_milestone("m", needs=["x"])),
     ("invalid-time", "by='soon'", lambda plan: plan.set_milestone("m", needs=["a"], by="soon")),
     ("not-found", "no milestone 'm'", lambda plan: plan.remove_milestone("m")),
 ]

@@ -327,8 +327,8 @@ EDIT = "invalid-plan-edit"
 BAD_INPUTS = [
     (lambda plan: plan.add("a/b"), "invalid-name", "item name 'a/b'"),
     (lambda plan: plan.add("docs"), EDIT, "already"),
-    (lambda plan: plan.remove("no"), "item-not-found", "no item 'no'"),
-    (lambda plan: plan.history([]), "item-not-found", "no item []"),
+    (lambda plan: plan.remove("no"), "plan-item-not-found", "no item 'no'"),
+    (lambda plan: plan.history([]), "plan-item-not-found", "no item []"),
     (lambda plan: plan.map(1), "invalid-name", "not text"),
     (lambda plan: plan.set("s").add([]), EDIT, "1 to 200 characters"),
     (lambda plan: plan.counter("n").add(float("nan")), EDIT, "2**53"),
@@ -349,7 +349,7 @@ BAD_INPUTS = [
     (update(labels="abc"), EDIT, "list of texts"),
     (update(fields={"a": b""}), EDIT, "JSON"),
     (update(fields={"": 1}), EDIT, "a key of"),
-    (update(reads=["no"]), "item-not-found", "no item 'no'"),
+    (update(reads=["no"]), "plan-item-not-found", "no item 'no'"),
     (update(reads=["docs"]), EDIT, "another item"),
 ]
 

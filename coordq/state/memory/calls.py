@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Any, Final
 
 from coordq.engine.call import Call
-from coordq.errors import Conflict, CoordqError, EntryNotFound, InvalidOption, MemoryFull
+from coordq.errors import Conflict, CoordqError, InvalidOption, MemoryEntryNotFound, MemoryFull
 from coordq.ids import new_id
 from coordq.json_fields import read_json
 from coordq.state.memory import validation
@@ -73,9 +73,9 @@ def read_rows(rows: Sequence[Sequence[bytes]]) -> list[StoredEntry]:
     return read_each("memory entry", read_row, (row for row in rows if row[2]))
 
 
-def not_found(entry_id: str) -> EntryNotFound:
+def not_found(entry_id: str) -> MemoryEntryNotFound:
     """The error for an id that no tier has."""
-    return EntryNotFound(
+    return MemoryEntryNotFound(
         f"The memory has no entry {entry_id}. Check the id; or it was forgotten, or has expired.",
         id=entry_id,
     )
@@ -89,7 +89,7 @@ def add(
     tier_max: int = TIER_MAX,
     bytes_max: int = BYTES_MAX,
 ) -> Call[AddedEntry]:
-    """Stores an entry of `new_entry`. Raises MemoryFull, InvalidOption, EntryNotFound, Conflict."""
+    """Stores an entry of `new_entry`. Raises MemoryFull, InvalidOption, MemoryEntryNotFound, Conflict."""
 
     def read_reply(reply: list[Any]) -> AddedEntry:
         if reply[0] != b"ok":

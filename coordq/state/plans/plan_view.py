@@ -48,7 +48,7 @@ class PlanView:
             return PlanItem(self._replica, item)
 
     def remove(self, item: str) -> None:
-        """Removes an item; concurrent edits of it become conflicts. Raises ItemNotFound."""
+        """Removes an item; concurrent edits of it become conflicts. Raises PlanItemNotFound."""
         with self._replica.lock:
             self._replica.edit([FieldWrite(self[item].id, "exists", "unset")])
 
@@ -91,7 +91,7 @@ class PlanView:
         """The changes of an item, or of a shared value such as `map/settings`, oldest first.
 
         Of the time before the last trim, it has the latest 20 and the last write of each field.
-        Raises ItemNotFound.
+        Raises PlanItemNotFound.
         """
         with self._replica.lock:
             if not isinstance(item, str) or not self._replica.generation.item(item).history:

@@ -12,7 +12,7 @@ from difflib import SequenceMatcher
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from coordq.errors import ItemNotFound
+from coordq.errors import PlanItemNotFound
 from coordq.names import KEY_MAX
 from coordq.number_validation import is_whole
 from coordq.state.plans.edits import FieldWrite, invalid
@@ -41,9 +41,9 @@ class ReplicaProtocol(Protocol):
     def at(self, at_ms: int) -> ReplicaProtocol: ...
 
 
-def item_not_found(item: object) -> ItemNotFound:
+def item_not_found(item: object) -> PlanItemNotFound:
     """The error for an id that is not in the plan."""
-    return ItemNotFound(
+    return PlanItemNotFound(
         f"The plan has no item {item!r:.110}: it was removed, or has not arrived. "
         "Add it, or call sync().",
         item=item,

@@ -126,7 +126,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def get(self, entry_id: str, /) -> MemoryEntry:
         """Returns an entry of any tier, scope and namespace, also a superseded one.
 
-        This does not count as a use. Raises EntryNotFound, ColdStoreUnreachable, WrongColdStore.
+        It counts no use. Raises MemoryEntryNotFound, ColdStoreUnreachable, WrongColdStore.
         """
         found = await self._engine.run(calls.read([validation.check_id(entry_id)]))
         return found[0].entry if found else await self._run(self._cold.get(entry_id))
@@ -170,7 +170,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         Type, importance, tags and scope are those of the old entry unless given; see `add`. The old
         one stays hidden if it is added again, and `get` shows its `superseded_by`.
 
-        Raises EntryNotFound, and Conflict if another entry has superseded it.
+        Raises MemoryEntryNotFound, and Conflict if another entry has superseded it.
         """
         old = await self.get(entry_id)
         entry = new_entry(

@@ -75,7 +75,7 @@ class PlanTasks(PlanView, APIBase):
         again: replaces a run that has ended.
         options: of coordq.TaskOptions, except id, unique, quorum and on_full="shed".
 
-        Raises ItemNotFound, Conflict while an item in its `after` is not done, and the errors of
+        Raises PlanItemNotFound, Conflict while an item in `after` is not done, and the errors of
         `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is safe to repeat.
         """
         from coordq.client.plans.item_work import start_item
@@ -149,7 +149,7 @@ class PlanTasks(PlanView, APIBase):
         """Adds or replaces a milestone, as a local edit. It is reached when `needs` are done.
 
         by: its target date, an aware datetime or seconds since 1970.
-        Raises InvalidPlanEdit, InvalidTime, ItemNotFound.
+        Raises InvalidPlanEdit, InvalidTime, PlanItemNotFound.
         """
         if not isinstance(name, str) or not name.strip():
             raise InvalidPlanEdit(f"Milestone {name!r:.60}: give it a name.")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordq import file_reader
-from coordq.errors import EntryNotFound, InvalidMemoryEntry
+from coordq.errors import InvalidMemoryEntry, MemoryEntryNotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
@@ -114,7 +114,7 @@ def memory_forget(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
     forgotten = [one for one in checked if cli.client.memory.forget(one)]
     cli.print({"forgotten": forgotten}, *(f"forgot {one}" for one in forgotten))
     if missing := [one for one in checked if one not in forgotten]:
-        raise EntryNotFound(
+        raise MemoryEntryNotFound(
             f"The memory has no entry {', '.join(missing)}. `coordq memory search` lists ids.",
             id=missing[0],
         )
