@@ -41,7 +41,7 @@ def test_a_known_text_prints_the_same_id(shell: Shell) -> None:
     """A script that is run twice gets the same output, and a person is told."""
     first, again = shell.json(*words("add fact")), shell(*words("add fact"))
 
-    assert first["new"]
+    assert first["created"]
     assert again.stdout.strip() == first["entry"]["id"]
     assert "known already" in again.stderr
 

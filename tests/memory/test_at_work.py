@@ -59,7 +59,7 @@ def test_snapshots_outlive_their_plan(client: Client) -> None:
         plan["docs"].update(status="done")
         plan.sync()
     run_round(client, PlanSnapshotter())
-    assert client.memory.snapshot_plan("release").new
+    assert client.memory.snapshot_plan("release").created
     client.plans.delete("release")
 
     found = client.memory.plan_snapshots("release")

@@ -45,7 +45,7 @@ def test_a_known_entry_is_counted_and_loses_nothing(memory: MemoryAPI) -> None:
     memory.add(" cafe\u0301  IS\nopen", importance=0.9, tags="c")
     last = memory.add("café is open", importance=1e-7, ttl=0.001)
 
-    assert (first.new, last.new, last.entry) == (True, False, memory.get(first.id))
+    assert (first.created, last.created, last.entry) == (True, False, memory.get(first.id))
     assert (last.entry.content, last.entry.tags) == ("Café is open", ("a b", "c"))
     assert (last.entry.count, last.entry.importance, last.entry.expires_ms) == (3, 0.9, None)
     assert (memory.stats().hot, memory.stats().warm) == (0, 1)
@@ -55,7 +55,7 @@ def test_scopes_and_namespaces_are_separate_and_listed(memory: MemoryAPI) -> Non
     """An agent searches its own, its team's and everybody's entries together."""
     ada = memory.using(agent="ada", team="ops")
     for scope in ("agent", "team", "global", "agent:bob"):
-        assert ada.add("fact", scope=scope).new
+        assert ada.add("fact", scope=scope).created
     other = ada.using("shop").add("fact")
 
     assert {one.scope for one in ada.search("fact")} == {"agent:ada", "team:ops", "global"}
@@ -108,7 +108,7 @@ def test_a_hot_entry_expires_without_a_supervisor(memory: MemoryAPI) -> None:
     with pytest.raises(MemoryEntryNotFound):
         memory.get(added.id)
     assert memory.stats().hot == 0
-    assert memory.add("note").new
+    assert memory.add("note").created
 
 
 def test_a_superseded_entry_returns_only_by_supersede(memory: MemoryAPI) -> None:

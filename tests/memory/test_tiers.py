@@ -128,7 +128,7 @@ def test_importance_and_use_decide_the_tier(tiers: Tiers) -> None:
     assert tiers.found(tiers=["cold"]) == {}
     tiers.maintain(warm=1)
     assert "stronger entries filled" in memory.explain(vital.id).reason
-    assert not memory.add("VITAL").new
+    assert not memory.add("VITAL").created
 
 
 class Killed(Exception):

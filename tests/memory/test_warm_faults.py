@@ -48,7 +48,7 @@ start = fork.Barrier(20)
 def add_all(_):
     assert memory.search("parent", scope="*")
     start.wait()
-    return sum(memory.add(f"fact {number}").new for number in range(int(sys.argv[2])))
+    return sum(memory.add(f"fact {number}").created for number in range(int(sys.argv[2])))
 
 with fork.Pool(20) as pool:
     print(sum(pool.map(add_all, range(20), 1)))
@@ -118,7 +118,12 @@ def test_a_lost_reply_has_no_second_effect(proxy: LossyProxy, namespace: str, na
         added = client.memory.add("fact")
         (found,) = client.memory.using(embedder="lexical").search("fact")
 
-        assert (added.new, found.count, found.uses, client.memory.stats().warm) == (True, 1, 1, 1)
+        assert (added.created, found.count, found.uses, client.memory.stats().warm) == (
+            True,
+            1,
+            1,
+            1,
+        )
         assert (client.memory.forget(added.id), client.memory.forget(added.id)) == (True, False)
     assert proxy.dropped == 1
 
@@ -132,7 +137,7 @@ def test_late_calls_do_not_undo_a_forget_or_a_new_add(client: Client) -> None:
     run(calls.set_vectors("late", {old.id: b"1234"}))
 
     assert client.memory.search() == run(calls.use([old], 1, count=True)) == []
-    assert client.memory.add("fact").new
+    assert client.memory.add("fact").created
     run(forget)
     assert texts(client.memory.search()) == ["fact"]
 

@@ -21,7 +21,7 @@ def test_ada_writes_down_what_went_wrong(url: str) -> None:
         tried = ["retry: locked again", "migrate in batches"]
         ada.trace("release-41", tried, "batches of 1,000 rows", success=True, duration_ms=540_000)
 
-    assert lesson.new
+    assert lesson.created
     assert (lesson.entry.tier, note.entry.tier) == ("warm", "hot")
 
 
@@ -29,7 +29,7 @@ def test_the_same_lesson_is_kept_once(client: Client) -> None:
     """Bob saw it too. That is counted, and makes no duplicate."""
     again = client.memory.using(agent="bob", team="ops").add(LESSON.lower(), scope="team")
 
-    assert (again.new, again.entry.count, again.entry.author) == (False, 2, "ada")
+    assert (again.created, again.entry.count, again.entry.author) == (False, 2, "ada")
 
 
 def test_the_team_decides_and_keeps_the_dissent(client: Client) -> None:

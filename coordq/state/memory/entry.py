@@ -59,7 +59,7 @@ class AddedEntry(JSONFields):
     JSON_HIDDEN: ClassVar[tuple[str, ...]] = ("warm_entries", "redis_bytes")
 
     entry: MemoryEntry
-    new: bool
+    created: bool
     """False if the entry was known; then its `count` went up."""
     warm_entries: int = field(default=0, repr=False, compare=False)
     """How many entries are warm now, in all namespaces."""

@@ -44,7 +44,7 @@ with coordq.connect(sys.argv[1], namespace=sys.argv[2]) as client:
     memory = client.memory
     print(flush=True)
     sys.stdin.read()
-    print(sum(memory.add(f"fact {n}").new for n in range(int(sys.argv[3]))))
+    print(sum(memory.add(f"fact {n}").created for n in range(int(sys.argv[3]))))
 """
 
 

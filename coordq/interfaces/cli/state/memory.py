@@ -226,7 +226,7 @@ def _read_file(file: str, field: str) -> str:
 def _print_added(cli: GlobalOptions, added: AddedEntry) -> None:
     """Print only the id to stdout, so that a script can keep it."""
     cli.print(added, added.id)
-    if not added.new and not cli.json:
+    if not added.created and not cli.json:
         newer = added.entry.superseded_by
         hidden = f" Searches do not find it: {newer} supersedes it." if newer else ""
         print_text(f"The entry was known already.{hidden}", err=True)
