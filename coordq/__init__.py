@@ -75,10 +75,10 @@ if TYPE_CHECKING:
     from coordq.state.memory.entry import AddedEntry as AddedEntry
     from coordq.state.memory.entry import MemoryEntry as MemoryEntry
     from coordq.state.memory.entry import MemoryStats as MemoryStats
-    from coordq.state.memory.event_rule import EventRule as EventRule
     from coordq.state.memory.records import ConsensusRecord as ConsensusRecord
     from coordq.state.memory.records import ExpertVote as ExpertVote
     from coordq.state.memory.retention import TierExplanation as TierExplanation
+    from coordq.state.memory.rule import MemoryRule as MemoryRule
     from coordq.state.plans.calls import PlanInfo as PlanInfo
     from coordq.state.plans.plan_item import PlanItem as PlanItem
     from coordq.state.plans.plan_progress import PlanMilestone as PlanMilestone
@@ -193,7 +193,7 @@ _MODULE_OF = {
     "ConsensusLog": "coordq.client.sync_api.coordination.consensus_log",
     "AddedEntry": "coordq.state.memory.entry",
     "Assignment": "coordq.client.memory.at_work.assignment",
-    "EventRule": "coordq.state.memory.event_rule",
+    "MemoryRule": "coordq.state.memory.rule",
     "TrackRecord": "coordq.fleet.agents.track_record",
     "MemoryEntry": "coordq.state.memory.entry",
     "TierExplanation": "coordq.state.memory.retention",

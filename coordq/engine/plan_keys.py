@@ -53,6 +53,6 @@ def plan_starts(root: str, name: str) -> str:
     return f"{root}plan-starts:{name}"
 
 
-def plan_turn(root: str, name: str) -> str:
+def plan_refreshed(root: str, name: str) -> str:
     """Says that a replica has just followed the runs of a plan: STRING, expires."""
-    return f"{root}plan-turn:{name}"
+    return f"{root}plan-refreshed:{name}"

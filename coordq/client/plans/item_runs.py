@@ -156,9 +156,9 @@ class ItemRuns:
             if len(flat) < 2 * PAGE:
                 return items, cursor
 
-    def take_turn(self, length_ms: int) -> Operation[bool]:
+    def claim_refresh(self, length_ms: int) -> Operation[bool]:
         """Returns whether no other replica has followed the runs within the last `length_ms`."""
-        key = plan_keys.plan_turn(self.root, self.plan)
+        key = plan_keys.plan_refreshed(self.root, self.plan)
         return bool((yield RedisCommand(self.shard, ("SET", key, 1, "NX", "PX", length_ms))))
 
     def get_call(self, items: Sequence[str]) -> Call[list[ItemRun]]:

@@ -56,7 +56,7 @@ class RunFollower:
         await self._find_due()
         if not self._due:
             return
-        if await self._replicator.run(self.runs.take_turn(ROUND_MS)):
+        if await self._replicator.run(self.runs.claim_refresh(ROUND_MS)):
             await self.follow()
 
     async def follow(self, items: Collection[str] | None = None) -> dict[str, ItemRun]:

@@ -34,7 +34,7 @@ class EditPosition(NamedTuple):
     counter: int
 
 
-class Imported(NamedTuple):
+class ImportResult(NamedTuple):
     """What deltas have added: edits in causal order, and each changed text by item."""
 
     edits: list[tuple[EditPosition, Any]]
@@ -140,7 +140,7 @@ class LoroDocument:
         fresh.commit()
         return bytes(fresh.export(self._loro.ExportMode.Snapshot())) if fresh.len_ops else b""
 
-    def merge(self, deltas: Sequence[bytes]) -> tuple[list[Imported], int]:
+    def merge(self, deltas: Sequence[bytes]) -> tuple[list[ImportResult], int]:
         """Imports deltas. Returns what they have added, and how many of them were refused."""
         if self._unsaved:
             (start, end), self._unsaved = self._unsaved, None
@@ -153,7 +153,7 @@ class LoroDocument:
             suspects = [*blobs, *(blob for batch in self._waiting for blob in batch)]
         self._waiting.clear()
         self._rebuild()
-        imported: list[Imported] = []
+        imported: list[ImportResult] = []
         # Only complete deltas go in, so that a bad one that waits cannot fail its predecessor.
         while ready := [blob for blob in suspects if self._is_ready(blob)] or suspects:
             taken = set(ready)
@@ -177,7 +177,7 @@ class LoroDocument:
             return True
 
     @_converted_errors()
-    def _import(self, blobs: tuple[bytes, ...]) -> Imported:
+    def _import(self, blobs: tuple[bytes, ...]) -> ImportResult:
         before = self._doc.oplog_vv
         pending = self._doc.import_batch(list(blobs)).pending
         after = self._doc.oplog_vv
@@ -196,7 +196,7 @@ class LoroDocument:
             }
         return imported
 
-    def _read(self, log: dict[str, Any]) -> Imported:
+    def _read(self, log: dict[str, Any]) -> ImportResult:
         edits, items = [], set()
         for change in log["changes"]:
             first, index = change["id"].split("@")
@@ -211,7 +211,7 @@ class LoroDocument:
                 else:
                     raise ValueError("a delta changes something that is no part of a plan")
         texts = {item: self._doc.get_text(f"t:{item}").to_string() for item in items}
-        return Imported(sorted(edits), texts)
+        return ImportResult(sorted(edits), texts)
 
 
 def includes(clock: Clock, other: Clock) -> bool:

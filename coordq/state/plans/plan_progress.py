@@ -27,7 +27,7 @@ _LOST: Final = {"failed": "has failed", "cancelled": "was cancelled"}
 
 
 @dataclass(frozen=True, slots=True)
-class ItemOutlook:
+class ItemForecast:
     """What a forecast needs to know about an item."""
 
     status: str
@@ -72,7 +72,7 @@ class PlanProgress(JSONFields):
 
 
 def compute_plan_progress(
-    items: Mapping[str, ItemOutlook], declared: Mapping[str, Any], *, now_ms: int
+    items: Mapping[str, ItemForecast], declared: Mapping[str, Any], *, now_ms: int
 ) -> PlanProgress:
     """Sums up items by id. declared: the content of MILESTONES_MAP; invalid entries are skipped."""
     forecast = _PlanForecast(items, now_ms)
@@ -102,7 +102,7 @@ def _read_milestone(name: str, stored: Any) -> dict[str, Any]:
 class _PlanForecast:
     """The expected end of each item that is not done, and what keeps the others from having one."""
 
-    def __init__(self, items: Mapping[str, ItemOutlook], now_ms: int) -> None:
+    def __init__(self, items: Mapping[str, ItemForecast], now_ms: int) -> None:
         self._items, self._now_ms = items, now_ms
         self._done = {key for key, one in items.items() if one.status == "done"}
         self._before = {

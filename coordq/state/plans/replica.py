@@ -39,7 +39,7 @@ RECENT_BYTES: Final = 8 * 1024 * 1024
 """The most JSON of acknowledged own edits that is kept across a trim."""
 
 
-class Outgoing(NamedTuple):
+class OutgoingDelta(NamedTuple):
     """A delta to send. Once it is stored, pass `upto` to `Replica.acknowledge`."""
 
     data: bytes
@@ -78,7 +78,7 @@ class Replica:
         self._serials = count(1)
         self._unsent: deque[OwnEdit] = deque()
         self._acknowledged: deque[OwnEdit] = deque(maxlen=RECENT_MAX)
-        self._resend: Outgoing | None = None
+        self._resend: OutgoingDelta | None = None
         self._previous: dict[bytes, bytes] = {}
         """The edits of the last generation by its snapshot's id: a failover may undo the trim."""
         self._changes: deque[AppliedWrite] = deque(maxlen=RECENT_MAX)
@@ -182,7 +182,7 @@ class Replica:
         counters = start, generation.next_counter
         self._unsent.append(OwnEdit(edit, found, next(self._serials), counters, len(text.encode())))
 
-    def outgoing(self) -> Outgoing | None:
+    def outgoing(self) -> OutgoingDelta | None:
         """The oldest edits without an acknowledgement, as a delta that may be sent repeatedly."""
         with self.lock:
             if self._resend or not self._unsent:
@@ -199,7 +199,7 @@ class Replica:
             data = self.generation.delta(
                 {peer: batch[0].counters[0]}, {peer: batch[-1].counters[1]}
             )
-            return Outgoing(data, batch[-1].serial, len(batch))
+            return OutgoingDelta(data, batch[-1].serial, len(batch))
 
     def _mark_sent(self, edits: Iterable[OwnEdit]) -> None:
         for own in edits:
@@ -260,7 +260,7 @@ class Replica:
             self._resend = None
             if not includes(stored, known):
                 edits = max(1, len(self._unsent))
-                self._resend = Outgoing(self.full_delta(stored), next(self._serials), edits)
+                self._resend = OutgoingDelta(self.full_delta(stored), next(self._serials), edits)
             return refused
 
     def _move_to(self, new: PlanGeneration) -> None:

@@ -17,7 +17,7 @@ from coordq.ids import shard_of
 from coordq.progress import parse_progress
 from coordq.similarity.tokenizer import STOP_WORDS, words
 from coordq.state.memory.entry import MemoryEntry
-from coordq.state.memory.event_rule import TASK_EVENT_TAG
+from coordq.state.memory.rule import TASK_EVENT_TAG
 from coordq.work import queries
 from coordq.work.task import Task, TaskState
 

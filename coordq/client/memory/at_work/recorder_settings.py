@@ -15,7 +15,7 @@ from coordq.number_validation import is_number
 from coordq.stored_data import count_or_zero, read_each, read_ms
 
 if TYPE_CHECKING:
-    from coordq.state.memory.event_rule import EventRule
+    from coordq.state.memory.rule import MemoryRule
 
 HEAD_START_MAX_S: Final = 10
 
@@ -24,7 +24,7 @@ HEAD_START_MAX_S: Final = 10
 class RecorderSettings:
     """What is recorded, and how far that has come."""
 
-    rules: list[tuple[int, EventRule]]
+    rules: list[tuple[int, MemoryRule]]
     """By name, each with the time in milliseconds from which it holds."""
     head_start_ms: int
     cursors: dict[bytes, bytes]
@@ -47,17 +47,17 @@ def get_settings() -> Call[RecorderSettings]:
     return Call("recorder/get_settings", 0, (), read)
 
 
-def _read_rule(_: bytes, value: bytes) -> tuple[int, EventRule]:
-    from coordq.state.memory.event_rule import make_rule
+def _read_rule(_: bytes, value: bytes) -> tuple[int, MemoryRule]:
+    from coordq.state.memory.rule import make_rule
 
     since, _, text = value.partition(b" ")
     return read_ms(since), make_rule(**read_json(text))
 
 
-def set_rule(rule: EventRule) -> Call[EventRule]:
+def set_rule(rule: MemoryRule) -> Call[MemoryRule]:
     """Stores a rule. The reply raises Refused when there are too many."""
 
-    def read(stored: int) -> EventRule:
+    def read(stored: int) -> MemoryRule:
         if not stored:
             raise Refused(f"Rule {rule.name!r} was not set, as there are 100 rules: delete one.")
         return rule

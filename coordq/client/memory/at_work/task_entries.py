@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from coordq.state.memory.entry import MemoryEntry, new_entry
-from coordq.state.memory.event_rule import EVENT_WORDING, OWN_SCOPE, TASK_EVENT_TAG, EventRule
+from coordq.state.memory.rule import EVENT_WORDING, OWN_SCOPE, TASK_EVENT_TAG, MemoryRule
 from coordq.work.events import Event
 from coordq.work.task import Task
 
@@ -40,7 +40,9 @@ def event_data(task_id: str, name: str, kind: str, agent: str, **more: Any) -> d
     return {"task_id": task_id, "task": name, "event": kind, "agent": agent or None, **more}
 
 
-def event_entry(rule: EventRule, event: Event, agent: str, task: Task | None) -> MemoryEntry | None:
+def event_entry(
+    rule: MemoryRule, event: Event, agent: str, task: Task | None
+) -> MemoryEntry | None:
     """Returns the entry of an event; None if it is for its agent only, and that is unknown.
 
     task: its record as it is now, if that still exists.

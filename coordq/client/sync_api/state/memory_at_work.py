@@ -28,7 +28,7 @@ from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.state.memory import calls, validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry
-from coordq.state.memory.event_rule import TASK_EVENT_TAG, EventRule, make_rule
+from coordq.state.memory.rule import TASK_EVENT_TAG, MemoryRule, make_rule
 
 if TYPE_CHECKING:
     from coordq.client.sync_api.state.memory import MemoryAPI
@@ -169,7 +169,7 @@ class MemoryAtWork(APIBase):
         tags: Iterable[str] = (),
         scope: str = "global",
         payloads: bool = False,
-    ) -> EventRule:
+    ) -> MemoryRule:
         """Has the leader keep events of tasks from now on, as episodic entries of this namespace.
 
         Each event is kept once, by the first rule in the order of names that matches. Its entry has
@@ -196,7 +196,7 @@ class MemoryAtWork(APIBase):
         )
         return self._engine.run(recorder_settings.set_rule(rule))
 
-    def rules(self) -> list[EventRule]:
+    def rules(self) -> list[MemoryRule]:
         """Returns the rules of all namespaces of the memory, by name."""
         return [rule for _, rule in (self._engine.run(recorder_settings.get_settings())).rules]
 

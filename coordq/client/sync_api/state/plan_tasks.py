@@ -181,12 +181,12 @@ class PlanTasks(PlanView, APIBase):
         estimate says. Items run in parallel, except along `after`. Raises RedisUnreachable; after
         `go_offline` it answers from the items alone.
         """
-        from coordq.client.plans.item_forecast import outlook_of, read_outlooks
+        from coordq.client.plans.item_forecast import forecast_item, read_forecasts
 
         if self._replicator.is_online:
             runs, where = self._follow(), self._replicator.follower.runs
-            items = self._run(read_outlooks(where, self.to_dict(), runs, clock.redis_now_ms()))
+            items = self._run(read_forecasts(where, self.to_dict(), runs, clock.redis_now_ms()))
         else:
-            items = {key: outlook_of(item, {}) for key, item in self.to_dict().items()}
+            items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}
         declared = self.map(MILESTONES_MAP).to_dict()
         return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())

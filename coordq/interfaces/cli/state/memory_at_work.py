@@ -14,7 +14,7 @@ from coordq.interfaces.views import memory as views
 from coordq.interfaces.views.agents import AGENT_COLUMNS, agent_rows
 from coordq.interfaces.views.table import Column, Row
 from coordq.interfaces.views.text_format import one_line
-from coordq.state.memory.event_rule import EVENT_WORDING
+from coordq.state.memory.rule import EVENT_WORDING
 
 if TYPE_CHECKING:
     from coordq.client.memory.at_work.assignment import Assignment

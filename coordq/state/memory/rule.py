@@ -33,7 +33,7 @@ _PATTERN: Final = re.compile(r"[^\s\[\]]{1,200}")
 
 
 @dataclass(frozen=True, slots=True)
-class EventRule(JSONFields):
+class MemoryRule(JSONFields):
     """Which events of tasks are kept, and as what; see `client.memory.set_rule`."""
 
     name: str
@@ -53,7 +53,7 @@ class EventRule(JSONFields):
         )
 
 
-def make_rule(name: str, **given: Any) -> EventRule:
+def make_rule(name: str, **given: Any) -> MemoryRule:
     """Makes a rule from all of its fields. Raises the InvalidInput errors."""
     check_name("rule", name)
     events, tags, scope = given.pop("events"), given.pop("tags"), given["scope"]
@@ -86,4 +86,4 @@ def make_rule(name: str, **given: Any) -> EventRule:
     )
     for event in events:
         new_entry(name, tags=[*sample.tags, TASK_EVENT_TAG, event])
-    return EventRule(name, events=tuple(sorted(set(events))), tags=tuple(sample.tags), **given)
+    return MemoryRule(name, events=tuple(sorted(set(events))), tags=tuple(sample.tags), **given)
