@@ -37,7 +37,7 @@ for _ in range(25):
     plan.counter("acknowledged").add(1)
     plan.sync()
 plan.add("racing", title="All or nothing", status="done")
-with plan.replica.lock:  # keeps the sender from taking the next edit
+with plan._replica.lock:  # keeps the sender from taking the next edit
     plan.add("unsent")
     os.kill(os.getpid(), signal.SIGKILL)
 """

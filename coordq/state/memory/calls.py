@@ -89,7 +89,7 @@ def add(
     tier_max: int = TIER_MAX,
     bytes_max: int = BYTES_MAX,
 ) -> Call[AddedEntry]:
-    """Stores an entry of `new_entry`. Raises MemoryFull, InvalidOption, MemoryEntryNotFound, Conflict."""
+    """Stores a `new_entry`. Raises MemoryFull, InvalidOption, MemoryEntryNotFound, Conflict."""
 
     def read_reply(reply: list[Any]) -> AddedEntry:
         if reply[0] != b"ok":

@@ -250,7 +250,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         """
         last = self._progress
         self.progress(last.done, last.total, last.message, unit=last.unit, blockers=blockers)
-        return self.memory.for_blockers(self._progress.blockers)
+        return self.memory._for_blockers(self._progress.blockers)  # noqa: SLF001
 
     def spend(self, units: float) -> None:
         """Report the cost of this run, in units of budgets (tokens, cents); calls add up.

@@ -183,7 +183,7 @@ def conflict_latency(url: str, count: int) -> Figures:
         key = plan_keys.plan_conflicts(keys.root(first.namespace, 0), "conflicts")
         for number in range(count):
             before = first.engine.execute(0, "LLEN", key)
-            with bob.replica.lock:  # so bob cannot hear of the first write
+            with bob._replica.lock:  # noqa: SLF001 - so bob cannot hear of the first write
                 ada[f"t{number % 100}"].update(assignee=f"a{number}")
                 began = clock.monotonic()
                 bob[f"t{number % 100}"].update(assignee=f"b{number}")
@@ -208,7 +208,7 @@ def growth(url: str, edits: int) -> Figures:
         _fill(ada := client.plans.open("growth", me="ada"), 100)
         bob, samples = client.plans.open("growth", me="bob"), []
         for turn in range(edits // 100):
-            with ada.replica.lock, bob.replica.lock:
+            with ada._replica.lock, bob._replica.lock:  # noqa: SLF001 - as above
                 for number in range(50):
                     ada[f"t{number}"].update(assignee=f"a{turn}")
                     bob[f"t{number + 40}"].update(assignee=f"b{turn}")

@@ -74,7 +74,7 @@ class AsyncClaimedTask(AsyncAPIBase):
             done, total, message, unit=unit, blockers=blockers, remaining=remaining
         )
         await self._run(self._held.report(report))
-        return await self.memory.for_blockers(report.blockers) if report.blockers else []
+        return await self.memory._for_blockers(report.blockers) if report.blockers else []  # noqa: SLF001
 
     async def blocked(self, *blockers: str) -> list[MemoryEntry]:
         """Reports blockers like `progress`, and keeps the rest of the last report."""

@@ -143,7 +143,7 @@ class AsyncMemoryAtWork(AsyncAPIBase):
             return await self._engine.run(calls.use(best, limit, count=True)) if best else []
         return best
 
-    async def for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
+    async def _for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
         """Returns the `solutions` of each blocker, for contexts and claims.
 
         An error is logged and ends the search: a task must not fail for lack of advice.

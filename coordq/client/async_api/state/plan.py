@@ -29,13 +29,12 @@ class AsyncPlan(AsyncPlanTasks):
         PlanView.__init__(self, replicator.replica)
         AsyncAPIBase.__init__(self, client.engine)
         self._client, self._plans, self._replicator = client, plans, replicator
-        self.replica = replicator.replica
         self.name, self.me = replicator.name, replicator.steps.me
 
     @property
     def unsent(self) -> int:
         """How many edits of this replica Redis has not acknowledged."""
-        return self.replica.unsent
+        return self._replicator.replica.unsent
 
     async def sync(self) -> None:
         """Waits until Redis has all edits made here so far, and this replica all that Redis had.

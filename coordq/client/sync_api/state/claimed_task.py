@@ -74,7 +74,7 @@ class ClaimedTask(APIBase):
             done, total, message, unit=unit, blockers=blockers, remaining=remaining
         )
         self._run(self._held.report(report))
-        return self.memory.for_blockers(report.blockers) if report.blockers else []
+        return self.memory._for_blockers(report.blockers) if report.blockers else []  # noqa: SLF001
 
     def blocked(self, *blockers: str) -> list[MemoryEntry]:
         """Reports blockers like `progress`, and keeps the rest of the last report."""

@@ -145,7 +145,7 @@ class MemoryAtWork(APIBase):
             return self._engine.run(calls.use(best, limit, count=True)) if best else []
         return best
 
-    def for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
+    def _for_blockers(self, blockers: Iterable[str]) -> list[MemoryEntry]:
         """Returns the `solutions` of each blocker, for contexts and claims.
 
         An error is logged and ends the search: a task must not fail for lack of advice.

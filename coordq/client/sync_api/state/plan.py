@@ -31,13 +31,12 @@ class Plan(PlanTasks):
         PlanView.__init__(self, replicator.replica)
         APIBase.__init__(self, client.engine)
         self._client, self._plans, self._replicator = client, plans, replicator
-        self.replica = replicator.replica
         self.name, self.me = replicator.name, replicator.steps.me
 
     @property
     def unsent(self) -> int:
         """How many edits of this replica Redis has not acknowledged."""
-        return self.replica.unsent
+        return self._replicator.replica.unsent
 
     def sync(self) -> None:
         """Waits until Redis has all edits made here so far, and this replica all that Redis had.
