@@ -127,11 +127,12 @@ def test_the_commands_answer_as_text_and_as_json(client: Client, redis_url: str)
         "memory past-work cache": "deploy",
         "memory track-records": "bob",
         "agent recommend --similar-to deploy_web": "similar",
-        "memory plan-snapshots release --take": "release",
+        "memory snapshot-plan release": "",
+        "memory plan-snapshots release": "release",
         "memory set-rule bad --event retrying": "bad",
         "memory rules": "retrying",
         "memory delete-rule bad": "bad",
-        "memory prefer-better-agents": "0.5",
+        "memory prefer-better-agents": "500",
     }.items():
         for form in ([], ["--json"]):
             url = f"{redis_url}?ns={client.namespace}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -181,6 +182,7 @@ def test_rules_and_track_records_are_bounded(client: Client) -> None:
         ("set_rule", {"name": "a", "scope": "all"}, "invalid-option", "scope"),
         ("set_rule", {"name": "a", "tags": list(map(str, range(31)))}, "invalid-option", "at most"),
         ("set_rule", {"name": "a", "payloads": "no"}, "invalid-option", "True or False"),
+        ("prefer_better_agents", {"head_start": timedelta(seconds=11)}, "invalid-option", "=11.0:"),
         ("prefer_better_agents", {"head_start": 11}, "invalid-option", "0 to 10"),
         ("prefer_better_agents", {"head_start": float("nan")}, "invalid-option", "0 to 10"),
         ("assignments", {"limit": 0}, "invalid-option", "whole number"),

@@ -50,6 +50,16 @@ def test_edits_show_in_the_plan_and_its_history(shell: Shell) -> None:
         assert "\x1b" not in text
 
 
+def test_the_shell_can_trim_as_the_client_can(shell: Shell) -> None:
+    """`open` has the options of `client.plans.open`, with their limits."""
+    assert shell("plan", "open", "p", "--trim-after", "9").exit_code == 2
+    shell.line("plan", "open", "p", "--trim-after", "10")
+    shell.line("plan", "open", "q", "--conflict-window", "5s")
+    shell.line("plan", "trim", "p")
+
+    assert [one["generation"] for one in shell.json("plan", "list")] == [1, 0]
+
+
 def test_an_item_is_started_detached_and_removed(shell: Shell, tmp_path: Path) -> None:
     """The plan holds the flow, so the file is not needed to start it."""
     file = tmp_path / "ship.yaml"

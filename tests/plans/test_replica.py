@@ -208,8 +208,8 @@ def test_the_past_can_be_read_back_to_the_last_trim() -> None:
     history = bob.plan.history("docs")
     assert [one.value for one in history if one.field == "progress"] == list(range(21, 31))
     assert bob.plan.compare(history[-1], history[0]) == "after"
-    with pytest.raises(LogTrimmed, match=str(NOW_MS + 30)):
-        bob.plan.at(NOW_MS)
+    with pytest.raises(LogTrimmed, match=str((NOW_MS + 30) / 1000)):
+        bob.plan.at(NOW_MS / 1000)
 
 
 def test_one_field_travels_in_200_bytes() -> None:
@@ -335,6 +335,7 @@ BAD_INPUTS = [
     (lambda plan: plan.counter("n").add(10**5000), EDIT, "this int"),
     (lambda plan: plan.register("r").set({1: 2}), EDIT, "text as keys"),
     (lambda plan: plan["docs"].text.delete(10, 4), EDIT, "within its 13 characters"),
+    (lambda plan: plan.at(NOW_MS), "invalid-time", "seconds since 1970"),
     (lambda plan: plan.at("noon"), "invalid-time", "datetime"),
     (lambda plan: plan.at(0).add("x"), EDIT, "shows the past"),
     (lambda plan: plan.compare(1, 2), "invalid-input", "two changes"),

@@ -1,4 +1,4 @@
-"""The embedder of a memory: loaded on first use, and done without if that fails."""
+"""Loads the embedder of the memory on first use. If that fails, searches use only words."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps a snapshot of each plan that has changed in memory, every ten minutes."""
+"""Adds a snapshot of each changed plan to the agents' memory, every ten minutes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Edits as they travel, and the rules for their values. Own and received edits pass the same."""
+"""The format of edits, and the checks that both local and received edits must pass."""
 
 from __future__ import annotations
 

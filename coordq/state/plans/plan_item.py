@@ -125,7 +125,7 @@ class PlanItem(StateHandle):
         None restores the default. description: only the words that differ are edited. labels: all
         that it should have. fields: free fields to set. reads: the items (`"design"`) or fields
         (`"design/status"`) that the item is based on; it is `stale` once they change, until reads
-        are declared again. Raises InvalidPlanEdit, PlanItemNotFound or PayloadTooLarge (256 KB).
+        are declared again. Raises InvalidPlanEdit, PlanItemNotFound or PayloadTooLarge (256 KiB).
         """
         with self._state(to_edit=True) as state:
             self._replica.edit(list(item_writes(self._replica.generation, state, values)))

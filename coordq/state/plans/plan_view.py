@@ -9,7 +9,7 @@ from typing import Any
 from coordq.causal_clock import CausalRelation
 from coordq.errors import InvalidInput, InvalidPlanEdit, InvalidTime
 from coordq.names import check_name
-from coordq.number_validation import is_whole
+from coordq.number_validation import is_number
 from coordq.state.plans.edits import FieldWrite
 from coordq.state.plans.plan_item import PlanItem, item_writes
 from coordq.state.plans.records import PlanChange, PlanConflict
@@ -32,7 +32,7 @@ class PlanView:
     def add(self, item: str, /, **values: Any) -> PlanItem:
         """Adds an item; `PlanItem.update` describes the values and their errors.
 
-        Two that add one id concurrently get one item, with the fields of both. Raises InvalidName,
+        Concurrent adds of one id give one item, with the fields of all. Raises InvalidName,
         or InvalidPlanEdit if the plan has the item already.
         """
         with self._replica.lock:
@@ -98,20 +98,17 @@ class PlanView:
                 raise item_not_found(item)
             return [one.change() for one in self._replica.generation.item(item).history]
 
-    def at(self, time: int | datetime) -> PlanView:
+    def at(self, time: datetime | float) -> PlanView:
         """A read-only plan with the edits made up to a time, and all that their writers had seen.
 
-        time: milliseconds since 1970, or a datetime with a time zone. Raises InvalidTime, or
-        LogTrimmed for a time before the last trim.
+        time: an aware datetime or seconds since 1970, such as `change.at_ms / 1000`.
+        Raises InvalidTime, or LogTrimmed for a time before the last trim.
         """
         if isinstance(time, datetime) and time.tzinfo is not None:
-            time = round(time.timestamp() * 1000)
-        if not is_whole(time, 0):
-            raise InvalidTime(
-                f"at({time!r:.60}): give whole milliseconds since 1970, or a datetime with a "
-                "time zone."
-            )
-        return PlanView(self._replica.at(time))
+            time = time.timestamp()
+        if not is_number(time, 0, 2**33):
+            raise InvalidTime(f"at({time!r:.60}): give an aware datetime or seconds since 1970.")
+        return PlanView(self._replica.at(round(time * 1000)))
 
     def conflicts(self) -> list[PlanConflict]:
         """The lost writes, the reads that are stale now, and the items with similar titles."""

@@ -359,8 +359,8 @@ class Replica:
             base = self.generation.base
             if at_ms < base.at_ms:
                 raise LogTrimmed(
-                    f"The history of this plan was trimmed: ask for {base.at_ms} ms since 1970 or "
-                    f"later, not for {at_ms}.",
+                    f"The history of this plan was trimmed: ask for {base.at_ms / 1000} seconds "
+                    f"since 1970 or later, not for {at_ms / 1000}.",
                     oldest_ms=base.at_ms,
                 )
             past = Replica(me=self.me, peer=0, now_ms=self._now_ms, window_ms=self._window_ms)

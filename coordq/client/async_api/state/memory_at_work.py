@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
 
 from coordq.client.async_api.base import AsyncAPIBase
@@ -75,8 +76,8 @@ class AsyncMemoryAtWork(AsyncAPIBase):
     async def past_work(self, text: str = "", *, limit: int = 10) -> list[MemoryEntry]:
         """Returns what happened to tasks: the best match of `text` first, then the latest.
 
-        These are the events that rules have kept, and of each shard the last 200 tasks that
-        succeeded and that failed, while their records exist. The id of such a one is the task's.
+        These are the events that rules have kept, and each shard's last 200 succeeded and 200
+        failed tasks while their records exist. An entry made from a record has the task's id.
         `data` has task_id, task, queue, event, agent and at_ms.
         """
         kept = await self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
@@ -123,7 +124,7 @@ class AsyncMemoryAtWork(AsyncAPIBase):
     async def solutions(self, blocker: str, *, limit: int = 3) -> list[MemoryEntry]:
         """Returns up to `limit` (1 to 50) entries that may help against a blocker, best first.
 
-        Any lasting entry may, but for the events of tasks and the traces of failed attempts.
+        It leaves out `working` entries, the events of tasks and the traces of failed attempts.
         """
         validation.check_text("blocker", blocker)
         whole("limit", limit, 1, _CANDIDATES)
@@ -168,15 +169,15 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         scope: str = "global",
         payloads: bool = False,
     ) -> MemoryRule:
-        """Has the leader keep events of tasks from now on, as episodic entries of this namespace.
+        """Sets a rule by which the leader keeps new events of tasks as episodic entries.
 
         Each event is kept once, by the first rule in the order of names that matches. Its entry has
         the tags `task-event` and the event's kind. A rule of the same name is replaced.
 
-        events: of running, succeeded, failed, retrying, cancelled, skipped, released, crashed,
+        events: any of running, succeeded, failed, retrying, cancelled, skipped, released, crashed,
             lease-expired, approved, rejected and requeued.
         task, queue: names, in which * stands for any text.
-        scope: as for `add`; "agent" is the one that ran the task, and events without one are left.
+        scope: as for `add`; "agent" is the one that ran the task; events without one are skipped.
         payloads: also keeps the first 500 characters of arguments and result, which may be secret.
 
         Raises Refused beyond 100 rules.
@@ -207,7 +208,7 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         await self._engine.run(call)
         return existed
 
-    async def prefer_better_agents(self, head_start: float = 0.5) -> None:
+    async def prefer_better_agents(self, head_start: float | timedelta = 0.5) -> None:
         """Gives idle agents with a clearly better track record at similar tasks the first claim.
 
         head_start: for so many seconds, at most 10, worse agents leave a new task to them; after
@@ -216,4 +217,5 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         It holds for workers and for `client.tasks.claim`, while a supervisor leads. An agent with
         fewer than three such runs, or with none in the last ten minutes, leaves nothing to others.
         """
-        await self._engine.run(recorder_settings.set_head_start(head_start))
+        seconds = head_start.total_seconds() if isinstance(head_start, timedelta) else head_start
+        await self._engine.run(recorder_settings.set_head_start(seconds))

@@ -1,4 +1,4 @@
-"""What joins an open plan with tasks: starting items, progress and milestones."""
+"""Starts the items of an open plan, and reports its progress and milestones."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
 
         This also happens when a plan is opened, and every second while any replica is open. The
         status is queued, running, blocked, done, failed or cancelled; progress moves in steps of 5.
-        Edits by hand to what the run decides are set back, until `detach`. Raises RedisUnreachable.
+        The run overwrites manual edits of what it sets, until `detach`. Raises RedisUnreachable.
         """
         await self._follow()
 

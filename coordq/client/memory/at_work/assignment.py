@@ -1,4 +1,4 @@
-"""A running task and its agent, as the memory answers for them."""
+"""A running task and its agent, as `client.memory.assignments` returns them."""
 
 from __future__ import annotations
 

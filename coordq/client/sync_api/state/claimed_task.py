@@ -48,7 +48,7 @@ class ClaimedTask(APIBase):
 
     @property
     def memory(self) -> MemoryAPI:
-        """`client.memory` as the claimant: it is the author, and searches include its own scope."""
+        """`client.memory` with the claimant as author. Searches include the scope of that agent."""
         return self._memory().using(agent=self.claimant)
 
     def beat(self, lease: float | timedelta | None = None) -> None:

@@ -47,7 +47,7 @@ class Plan(PlanTasks):
         self._call(self._replicator.sync)
 
     def go_offline(self) -> None:
-        """Stops sending and receiving. A real cut needs neither this nor `go_online`."""
+        """Stops sending and receiving. A lost connection needs neither this nor `go_online`."""
         self._call(self._replicator.stop)
 
     def go_online(self) -> None:
@@ -74,8 +74,8 @@ class Plan(PlanTasks):
 
         timeout: it ends after so many seconds without a change.
 
-        Changes that were trimmed before they arrived come as their result. A watcher that is more
-        than 10,000 changes behind misses the oldest. Raises InvalidTime, PlanNotFound.
+        Of changes that were trimmed before they arrived, it yields the result. A watcher that is
+        over 10,000 changes behind misses the oldest. Raises InvalidTime, PlanNotFound.
         """
         return self._changes(self._replicator.new_buffer(), arguments.timeout("timeout", timeout))
 

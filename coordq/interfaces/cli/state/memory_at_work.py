@@ -93,14 +93,19 @@ def memory_track_records(cli: GlobalOptions) -> None:
 
 @at_work_commands.command("plan-snapshots")
 @click.argument("plan")
-@option("--take", "First take one now.", is_flag=True)
 @_limit_option
-def memory_plan_snapshots(cli: GlobalOptions, *, plan: str, take: bool, limit: int) -> None:
+def memory_plan_snapshots(cli: GlobalOptions, *, plan: str, limit: int) -> None:
     """List earlier states of a plan."""
-    if take:
-        cli.client.memory.snapshot_plan(plan)
     found = cli.client.memory.plan_snapshots(plan, limit=limit)
-    _print_entries(cli, found, "The plan has no snapshot. --take takes one.")
+    _print_entries(cli, found, "There is no snapshot. `coordq memory snapshot-plan` takes one.")
+
+
+@at_work_commands.command("snapshot-plan")
+@click.argument("plan")
+def memory_snapshot_plan(cli: GlobalOptions, *, plan: str) -> None:
+    """Remember the current state of a plan, and print the id of the entry."""
+    added = cli.client.memory.snapshot_plan(plan)
+    cli.print(added, added.id)
 
 
 @at_work_commands.command("add-solution")
@@ -109,7 +114,7 @@ def memory_plan_snapshots(cli: GlobalOptions, *, plan: str, take: bool, limit: i
 @option("--scope SCOPE", "global, team:NAME or agent:NAME. Default: global.")
 @namespace_option
 def memory_add_solution(cli: GlobalOptions, *, memory_namespace: str, **given: Any) -> None:
-    """Remember what helped against a blocker, and print the entry's id."""
+    """Remember what helped against a blocker, and print the id of the entry."""
     added = cli.client.memory.using(memory_namespace).add_solution(**given)
     cli.print(added, added.id)
 
@@ -177,5 +182,6 @@ def memory_delete_rule(cli: GlobalOptions, *, name: str) -> None:
 def memory_prefer_better_agents(cli: GlobalOptions, *, head_start: float) -> None:
     """Let idle agents with a better track record claim first."""
     cli.client.memory.prefer_better_agents(head_start)
-    text = f"Better agents have a head start of {head_start:g} s while a supervisor runs."
-    cli.print({"head_start_s": head_start}, text if head_start else "No agent is preferred.")
+    text = f"Better agents have a head start of {head_start * 1000:g} ms while a supervisor runs."
+    facts = {"head_start_ms": round(head_start * 1000)}
+    cli.print(facts, text if head_start else "No agent is preferred.")

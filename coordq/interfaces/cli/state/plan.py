@@ -60,9 +60,9 @@ plan_command = CLIGroup(
 )
 
 
-def _open(cli: GlobalOptions, name: str, me: str = "", *, create: bool = False) -> Plan:
+def _open(cli: GlobalOptions, name: str, me: str = "") -> Plan:
     """Open a plan; it is closed with the client. Raises PlanNotFound."""
-    return cli.client.plans.open(name, me=me or user_name(), create=create)
+    return cli.client.plans.open(name, me=me or user_name(), create=False)
 
 
 def _to_fields(chosen: dict[str, Any]) -> dict[str, Any]:
@@ -86,9 +86,11 @@ def _to_fields(chosen: dict[str, Any]) -> dict[str, Any]:
 
 @plan_command.command("open")
 @_plan_argument
-def plan_open(cli: GlobalOptions, *, name: str) -> None:
+@option("--trim-after EDITS", "Trim the history after so many. A new plan has 5,000.", type=int)
+@option("--conflict-window", "For a new plan: report only writes so close in time.", type=DURATION)
+def plan_open(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     """Create a plan, unless it exists."""
-    plan = _open(cli, name, create=True)
+    plan = cli.client.plans.open(name, me=user_name(), **options)
     facts = {"name": name, "items": len(plan), "digest": plan.digest()}
     cli.print(facts, f"plan {name} has {pluralize(len(plan), 'item')}")
 
@@ -108,10 +110,8 @@ def plan_show(
     cli: GlobalOptions, *, name: str, item: str | None, at: datetime | float | None
 ) -> None:
     """Show the items, progress and milestones of a plan, or all fields of one item."""
-    from coordq.work.options import to_unix_ms
-
     plan = _open(cli, name)
-    view = plan if at is None else plan.at(to_unix_ms(at))
+    view = plan if at is None else plan.at(at)
     if item is not None:
         cli.print_fields(view[item].to_dict(), views.item_fields)
         return
@@ -248,7 +248,7 @@ def plan_detach(cli: GlobalOptions, *, name: str, item: str) -> None:
 @plan_command.command("milestones")
 @_plan_argument
 def plan_milestones(cli: GlobalOptions, *, name: str) -> None:
-    """Show of each milestone what is done, when it is expected, and why it is at risk."""
+    """List the milestones: what is done, when each is expected, and why it is at risk."""
     milestones = _open(cli, name).milestones()
     cli.print(milestones, *views.milestone_lines(milestones))
 
@@ -310,7 +310,7 @@ def plan_watch(
 @_plan_argument
 @_item_argument
 def plan_history(cli: GlobalOptions, *, name: str, item: str) -> None:
-    """List who changed what of an item, the oldest change first."""
+    """List the changes of an item with their authors, oldest first."""
     cli.print_table(
         _open(cli, name).history(item),
         views.CHANGE_COLUMNS,
@@ -326,6 +326,14 @@ def plan_conflicts(cli: GlobalOptions, *, name: str) -> None:
     conflicts = _open(cli, name).conflicts()
     empty = "There are no conflicts."
     cli.print_table(conflicts, views.CONFLICT_COLUMNS, views.conflict_rows, empty=empty)
+
+
+@plan_command.command("trim")
+@_plan_argument
+def plan_trim(cli: GlobalOptions, *, name: str) -> None:
+    """Replace the history of a plan by a snapshot now."""
+    _open(cli, name).trim()
+    cli.print({"name": name, "trimmed": True}, f"plan {name} is trimmed")
 
 
 @plan_command.command("delete")
