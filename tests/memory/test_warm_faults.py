@@ -21,6 +21,7 @@ from coordq.errors import Conflict, MemoryFull, NotReplicated, RedisFull
 from coordq.state.memory import calls
 from coordq.state.memory.entry import new_entry
 from tests.proxy import LossyProxy
+from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -194,6 +195,18 @@ def test_an_index_follows_a_redis_that_lost_writes(client: Client) -> None:
     memory.add("later")
 
     assert texts(memory.search()) == ["later", "old"]
+
+
+def test_forget_behind_sentinel_says_when_there_is_no_replica() -> None:
+    """A master that was replaced and does not know it yet loses all that it accepts."""
+    with SentinelGroup(down_after_ms=600_000) as group, coordq.connect(group.url) as client:
+        added = client.memory.add("fact")
+        group.replica.kill9()
+        wait_until(lambda: not group.master.ask("ROLE")[2], what="the loss of the replica")
+
+        with pytest.raises(NotReplicated, match="forget it again"):
+            client.memory.forget(added.id)
+        assert client.memory.search() == []
 
 
 def test_forget_says_when_the_replica_has_not_confirmed(new_server: Callable[..., Server]) -> None:

@@ -14,12 +14,17 @@ from coordq.state.memory import calls
 from coordq.stored_data import read_each, read_int
 
 
-def forget(entry_id: str) -> Operation[tuple[bool, int]]:
-    """Runs `calls.forget`; where Redis has a replica, waits for it. Raises NotReplicated."""
+def forget(entry_id: str, *, needs_replica: bool = False) -> Operation[tuple[bool, int]]:
+    """Runs `calls.forget`; where Redis has a replica, waits for it. Raises NotReplicated.
+
+    needs_replica: behind Sentinel, where a master without one may have been replaced by it.
+    """
     call = calls.forget(entry_id)
     try:
         (found, version), confirmed = yield replicated(call, lambda *both: both)
-    except (NotReplicated, InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
+    except NotReplicated:
+        (found, version), confirmed = (yield call), not needs_replica
+    except (InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
         (found, version), confirmed = (yield call), True
     if not confirmed:
         raise NotReplicated(

@@ -145,9 +145,12 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def forget(self, entry_id: str, /) -> bool:
         """Removes an entry from all tiers, for all clients. Returns whether there was one.
 
-        Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms.
+        Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms, and
+        behind Sentinel also if none is connected: the entry is gone, but a failover may undo that.
         """
-        found, version = await self._run(operations.forget(validation.check_id(entry_id)))
+        sentinel = self._engine.address.kind == "sentinel"
+        forgetting = operations.forget(validation.check_id(entry_id), needs_replica=sentinel)
+        found, version = await self._run(forgetting)
         if version:
             await self._run(self._cold.forget(entry_id, version))
         return found

@@ -147,9 +147,12 @@ class MemoryAPI(MemoryAtWork):
     def forget(self, entry_id: str, /) -> bool:
         """Removes an entry from all tiers, for all clients. Returns whether there was one.
 
-        Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms.
+        Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms, and
+        behind Sentinel also if none is connected: the entry is gone, but a failover may undo that.
         """
-        found, version = self._run(operations.forget(validation.check_id(entry_id)))
+        sentinel = self._engine.address.kind == "sentinel"
+        forgetting = operations.forget(validation.check_id(entry_id), needs_replica=sentinel)
+        found, version = self._run(forgetting)
         if version:
             self._run(self._cold.forget(entry_id, version))
         return found
