@@ -71,8 +71,13 @@ def run_chaos(settings: ChaosSettings, *, say: Say = lambda _: None) -> Report:
     history.unexpected_exits = exits
     history.replicated = settings.durability == "replica"
     history.offset_ms = _clock_offset_ms()
+    history.state.full = [
+        (one.at_ms - history.offset_ms, one.undone_ms - history.offset_ms)
+        for one in runner.injected
+        if one.fault.kind == "redis-full"
+    ]
     # together with the journals this is everything that the checks look at
-    state = pickle.dumps((final_state, live_pids, history.offset_ms))
+    state = pickle.dumps((final_state, live_pids, history.offset_ms, history.state.full))
     (folder / "final-state.pickle").write_bytes(state)
     report = make_report(
         settings,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from chaos.checks.checker import check
 from chaos.history.history import History, read_history
 from chaos.history.journal import Journal
+from chaos.history.replication_monitor import confirmed_link
 from chaos.history.state_history import (
     TOTAL,
     FinalMemory,
@@ -20,6 +22,8 @@ from chaos.history.state_history import (
     StateHistory,
 )
 from coordq.work.events import Event
+from tests.replicas import Pair
+from tests.waiting import wait_until
 
 GOOD = FinalReplica("bob", 90, 91, "d", {"ada-1": 1, TOTAL: 1}, ["ada-1"], ["ada-1"], ["ada-1"])
 EMPTY = FinalReplica("bob", 90, 91, "e", {}, [], [], [])
@@ -112,12 +116,13 @@ def test_a_failover_excuses_only_the_last_edits_of_a_killed_replica(
         ("add 19 21 0, get 60 61 0", "(entry-lost)"),
         ("add 1 2 0, get 30 31 0, get 60 61 0", "entry-lost"),
         ("add 1 2 0, forget 30 31 1, get 60 61 1", "(forgotten)"),
+        ("add 1 2 0, forget 40 41 1, get 60 61 1", "forgotten"),
         ("add 1 2 0, forget 3 4 1, get 60 61 1", "forgotten"),
     ],
 )
 def test_calls_about_a_fact_agree_with_earlier_writes(text: str, expected: str) -> None:
     """Concurrent calls and unknown outcomes raise no alarm; a failover excuses only its period."""
-    assert verdict(calls=calls(text), replicated=FAILOVER) == expected
+    assert verdict(calls=calls(text), replicated=FAILOVER, full=[(25, 35)]) == expected
 
 
 @pytest.mark.parametrize(
@@ -144,3 +149,21 @@ def test_the_last_call_of_a_killed_producer_stays_unknown(tmp_path: Path) -> Non
 
     assert [call.found for call in state.calls] == [None, 1]
     assert not state.unfinished
+
+
+@pytest.mark.live
+def test_a_replica_that_was_master_for_a_while_ends_a_durable_period() -> None:
+    """What it accepted is lost, though the first master has kept its replication id."""
+    with Pair() as pair:
+
+        def link() -> tuple[str, ...] | None:
+            with suppress(OSError):
+                return confirmed_link(pair.master.port, pair.replica.port)
+            return None
+
+        first = wait_until(link, what="replication")
+        pair.replica.ask("REPLICAOF", "NO", "ONE")
+        assert link() is None
+        pair.replica.ask("REPLICAOF", *pair.master.address.split(":"))
+
+        assert wait_until(link, what="replication again") != first

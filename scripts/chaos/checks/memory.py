@@ -3,7 +3,7 @@
 A read must agree with a write that returned before it began, unless an opposite write may have
 taken effect between them. Calls in the same millisecond count as concurrent. A call with an unknown
 outcome proves nothing, and may take effect at any later time. A failover excuses a violation unless
-both calls are durable.
+both calls are durable. A forget that returned is, unless Redis was full: it waits for the replica.
 """
 
 from __future__ import annotations
@@ -62,8 +62,14 @@ def _any_between(calls: list[MemoryCall], *pair: MemoryCall) -> bool:
 
 
 def _violation(state: StateHistory, rule: str, *pair: MemoryCall) -> Violation:
-    durable = all(state.is_durable(one.began_ms, one.ended_ms) for one in pair)
+    durable = all(_is_durable(state, one) for one in pair)
     return Violation(rule, pair[0].fact, "; ".join(map(_describe, pair)), excused=not durable)
+
+
+def _is_durable(state: StateHistory, call: MemoryCall) -> bool:
+    was_full = any(since <= call.ended_ms and call.began_ms <= until for since, until in state.full)
+    has_waited = call.kind == "forget" and not was_full
+    return has_waited or state.is_durable(call.began_ms, call.ended_ms)
 
 
 def _describe(call: MemoryCall) -> str:

@@ -1,8 +1,8 @@
 """Records the periods whose writes both the master and its replica have. A program of its own.
 
-Plans and memory write no events, so the tailers cannot see what a failover took from them. But a
-promotion changes the replication id: while both servers have the same, there is one master. And
-once the replica has reached an offset of the master, no failover loses what was written before.
+Plans and memory write no events, so the tailers cannot see what a failover took from them. But
+while one replication link lasts, there is one master. And once the replica has reached an offset of
+the master, no failover loses what was written before.
 """
 
 from __future__ import annotations
@@ -18,31 +18,38 @@ from chaos.system.redis_servers import execute
 from coordq.errors import CoordqError
 
 PAUSE_S: Final = 0.05
+LINK: Final = ("run_id", "master_replid", "sync_full", "sync_partial_ok")
+"""The replication id alone would miss a replica that was master for a while, and follows again."""
 
 
 def _info(port: int) -> dict[str, str]:
-    lines = execute(port, "INFO", "replication").splitlines()
-    return dict(line.split(":", 1) for line in lines if ":" in line)
+    return dict(line.split(":", 1) for line in execute(port, "INFO").splitlines() if ":" in line)
+
+
+def confirmed_link(master_port: int, replica_port: int) -> tuple[str, ...] | None:
+    """Identifies the link, if the replica soon has all that the master has now. Raises OSError."""
+    before = _info(master_port)
+    time.sleep(PAUSE_S)
+    replica, after = _info(replica_port), _info(master_port)
+    is_confirmed = (
+        replica.get("master_link_status") == "up"
+        and replica["master_replid"] == before["master_replid"]
+        and int(replica["slave_repl_offset"]) >= int(before["master_repl_offset"])
+        and all(before[name] == after[name] for name in LINK)
+    )
+    return tuple(before[name] for name in LINK) if is_confirmed else None
 
 
 def main(journal: Journal, ports: list[int]) -> None:
-    """Asks both servers until it is ended."""
+    """Tries each server as the master in turn, until it is ended."""
     journal.write("replicated", 0, 0)  # failovers are possible, and nothing is proven yet
-    since_ms: dict[str, int] = {}
+    since_ms: dict[tuple[str, ...], int] = {}
     while True:
+        asked_ms = monotonic_ms()
         with suppress(OSError, CoordqError):
-            asked_ms, master = monotonic_ms(), _info(ports[0])
-            time.sleep(PAUSE_S)
-            replica = _info(ports[1])
-            if master["role"] != "master":
-                ports.reverse()
-            elif (
-                replica.get("master_link_status") == "up"
-                and replica["master_replid"] == master["master_replid"]
-                and int(replica["slave_repl_offset"]) >= int(master["master_repl_offset"])
-            ):
-                since = since_ms.setdefault(master["master_replid"], monotonic_ms())
-                journal.write("replicated", since, asked_ms)
+            if link := confirmed_link(*ports):
+                journal.write("replicated", since_ms.setdefault(link, monotonic_ms()), asked_ms)
+        ports.reverse()
         time.sleep(PAUSE_S)
 
 

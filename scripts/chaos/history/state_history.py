@@ -73,6 +73,8 @@ class StateHistory:
     """The producers that began this work, and never recorded their final state."""
     replicated: dict[int, int] | None = None
     """The end of each period by its start, see `replication_monitor`; None for a single Redis."""
+    full: Sequence[tuple[int, int]] = ()
+    """The periods in which Redis was full."""
 
     def is_durable(self, since_ms: float, until_ms: float) -> bool:
         """Whether Redis had one master in that period, and no failover can have lost its writes."""
