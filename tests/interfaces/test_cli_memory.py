@@ -37,6 +37,15 @@ def test_add_stores_every_option(shell: Shell, client: Client) -> None:
     assert (entry.tier, entry.data, entry.namespace) == ("hot", {"n": 1}, "shop")
 
 
+def test_the_commands_of_the_guide_run(shell: Shell) -> None:
+    """People paste them."""
+    guide = (Path(__file__).parents[2] / "coordq/state/memory/README.md").read_text()
+    block = guide.split("## From a shell")[1].split("```")[1]
+
+    for line in block.splitlines()[1:]:
+        assert shell.json(*words(line.removeprefix("coordq memory "))), line
+
+
 def test_a_known_text_prints_the_same_id(shell: Shell) -> None:
     """A script that is run twice gets the same output, and a person is told."""
     first, again = shell.json(*words("add fact")), shell(*words("add fact"))
@@ -69,6 +78,25 @@ def test_supersede_keeps_what_is_not_given(shell: Shell, client: Client) -> None
     assert (new["type"], new["importance"], new["tags"]) == ("semantic", 0.8, ["net"])
     assert found(shell, "port") == [new["id"]]
     assert new["id"] in shell(*words(f"show {old}")).stdout
+
+
+def test_show_explains_the_tier(shell: Shell, client: Client) -> None:
+    """Looking at an entry is no use of it, so it does not change the explanation."""
+    entry_id = client.memory.add("fact").id
+
+    lines = shell(*words(f"show {entry_id}")).stdout.splitlines()
+    shown = shell.json(*words(f"show {entry_id}"))
+
+    assert (shown["content"], shown["uses"], shown["explanation"]["tier"]) == ("fact", 0, "warm")
+    assert any(line.startswith("why") for line in lines)
+
+
+def test_adopting_a_cold_store_needs_confirmation(shell: Shell, tmp_path: Path) -> None:
+    """It gives up the entries of the old one."""
+    shell.environment["COORDQ_MEMORY_STORE"] = f"sqlite://{tmp_path}"
+
+    assert "add --yes" in shell(*words("adopt-cold-store")).stderr
+    assert str(tmp_path) in shell.json(*words("adopt-cold-store --yes"))["cold_store"]
 
 
 def test_forget_goes_on_after_a_missing_entry(shell: Shell, client: Client) -> None:

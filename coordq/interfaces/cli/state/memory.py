@@ -13,6 +13,7 @@ from coordq.errors import InvalidMemoryEntry, MemoryEntryNotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
+from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.cli.state.memory_at_work import at_work_commands, namespace_option
 from coordq.interfaces.views import memory as views
 from coordq.interfaces.views.table import print_json, print_text
@@ -99,11 +100,11 @@ def memory_search(cli: GlobalOptions, *, words: tuple[str, ...], **options: Any)
 def memory_show(cli: GlobalOptions, *, entry_id: str) -> None:
     """Show an entry, and why it is in its tier."""
     entry = cli.client.memory.get(entry_id)
-    explanation = ""
+    explanation = cli.client.memory.explain(entry_id)
     if cli.json:
         print_json(entry.to_json() | {"explanation": plain(explanation)})
     else:
-        views.print_entry(entry, str(explanation))
+        views.print_entry(entry, explanation.reason)
 
 
 @memory_command.command("forget")
@@ -192,6 +193,16 @@ def memory_stats(cli: GlobalOptions, *, memory_namespace: str) -> None:
     memory = cli.client.memory.using(memory_namespace)
     counts = {"scopes": memory.scopes(), "namespaces": memory.namespaces()}
     cli.print_fields(memory.stats().to_json() | counts, views.stats_fields)
+
+
+@memory_command.command("adopt-cold-store")
+@yes_option
+def memory_adopt_cold_store(cli: GlobalOptions, *, yes: bool) -> None:
+    """Make the cold store of this process the fleet's, after the old one is lost."""
+    confirm("Entries in the old cold store will no longer be found. Go on?", yes=yes)
+    cli.client.memory.adopt_cold_store()
+    store = cli.client.memory.stats().cold_store
+    cli.print({"cold_store": store}, f"cold store: {store}")
 
 
 def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, dict[str, Any]]:
