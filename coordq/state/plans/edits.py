@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 from coordq.errors import InvalidPlanEdit
 from coordq.json_fields import read_json
 from coordq.names import KEY_MAX, NAME, check_name
-from coordq.number_validation import is_number, is_whole
+from coordq.number_validation import is_number
 from coordq.stored_data import has_shape
 
 EDIT_BYTES_MAX: Final = 256 * 1024
@@ -85,12 +86,18 @@ def read_edit(text: Any) -> PlanEdit:
     return PlanEdit(writer, number, by, at_ms, [check_write(FieldWrite(*one)) for one in writes])
 
 
-def check_origin(writer: object, number: object, by: object, at_ms: object) -> None:
-    """Raises ValueError unless these can say who made an edit, and when."""
+def check_origin(writer: str, number: int, by: str, at_ms: int) -> None:
+    """Raises ValueError or TypeError unless these can say who made an edit, and when."""
+    _check_names(writer, by)
+    whole = type(number) is int and type(at_ms) is int
+    if not (whole and 1 <= number <= AMOUNT_MAX and 0 <= at_ms <= TIME_MAX_MS):
+        raise ValueError("the number or the time of an edit is out of range")
+
+
+@lru_cache(maxsize=1024)
+def _check_names(writer: str, by: str) -> None:
     check_name("writer", writer)
     check_name("agent", by)
-    if not is_whole(number, 1, AMOUNT_MAX) or not is_whole(at_ms, 0, TIME_MAX_MS):
-        raise ValueError("the number or the time of an edit is out of range")
 
 
 def _is_name(value: object) -> bool:
@@ -122,7 +129,11 @@ FIELD_RULES: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
 
 def check_write(write: FieldWrite) -> FieldWrite:
     """Returns `write` if it is valid. Raises InvalidPlanEdit or InvalidName."""
-    kind, slash, name = str.rpartition(write.item, "/")
+    item, field, action, value, _ = write
+    is_plain = type(value) is str and value.isascii() and action == "set" and field in FIELD_RULES
+    if is_plain and NAME.match(item) and FIELD_RULES[field][0](value):
+        return write  # the usual case, which every replica checks for every edit
+    kind, slash, name = str.rpartition(item, "/")
     check_name(kind or "item", name)
     wanted = "a known kind of value" if slash and kind not in SHARED_KINDS else _broken_rule(write)
     depth = DEPTH_MAX + (write.action == "conflict")

@@ -34,10 +34,15 @@ class PlanGeneration:
         self._items: dict[str, ItemState] = {}
         self._base_hashes: dict[str, int] = {}
         """For each item that has changed, its hash in the snapshot."""
+        self._unapplied: dict[str, list[AppliedWrite]] = {}
+        """Writes wait here until their item is used: parsing and hashing it costs the most."""
         self._created: dict[str, EditPosition] = {}
 
     def item(self, name: str) -> ItemState:
         """The state of an item or a shared value; an empty one if there is none."""
+        return self._item_to_change(name) if name in self._unapplied else self._parsed(name)
+
+    def _parsed(self, name: str) -> ItemState:
         if name not in self._items and name in self.base.lines:
             try:
                 self._items[name] = ItemState.read(name, self.base.lines[name])
@@ -48,11 +53,19 @@ class PlanGeneration:
 
     def _item_to_change(self, name: str) -> ItemState:
         if name not in self._base_hashes:
-            self._base_hashes[name] = self._items.setdefault(name, self.item(name)).content_hash()
+            self._items[name] = self._parsed(name)
+            self._base_hashes[name] = self._items[name].content_hash()
+        for applied in self._unapplied.pop(name, ()):
+            self._items[name].apply(applied)
         return self._items[name]
+
+    def _apply_all(self) -> None:
+        for name in list(self._unapplied):
+            self._item_to_change(name)
 
     def names(self) -> list[str]:
         """The items and the shared values, in the order of their creation."""
+        self._apply_all()
         names = [*self.base.lines, *sorted(self._created, key=self._created.__getitem__)]
         return [name for name in names if name not in self._items or self._items[name].exists]
 
@@ -63,6 +76,7 @@ class PlanGeneration:
 
     def digest(self) -> int:
         """The sum of the hashes of all items, so that only changed ones are hashed again."""
+        self._apply_all()
         changed = (self._items[one].content_hash() - old for one, old in self._base_hashes.items())
         return (self.base.digest + sum(changed)) % (1 << 128)
 
@@ -109,7 +123,7 @@ class PlanGeneration:
         self.writers[edit.writer] = max(latest, self.writers.get(edit.writer, latest))
         for write in edit.writes:
             applied = AppliedWrite(position, write, edit_id, edit.by, edit.at_ms)
-            self._item_to_change(write.item).apply(applied)
+            self._unapplied.setdefault(write.item, []).append(applied)
             self.log.append(applied)
             if write.item not in self.base.lines:
                 self._created[write.item] = min(position, self._created.get(write.item, position))

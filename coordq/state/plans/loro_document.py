@@ -6,12 +6,12 @@ So errors become UnrecognizedData here, and a document that a delta has broken i
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
 
 from coordq.errors import InvalidSetting, UnrecognizedData
-from coordq.json_fields import read_json
 
 WAITING_MAX: Final = 10_000
 """Batches of deltas that may wait for a predecessor."""
@@ -183,7 +183,7 @@ class LoroDocument:
         after = self._doc.oplog_vv
         if after.get_last(self.peer) != before.get_last(self.peer):
             raise ValueError("a delta claims to come from this replica")
-        log = read_json(self._doc.export_json_updates(before, after))
+        log = json.loads(self._doc.export_json_updates(before, after))
         imported = self._read(log)
         if pending is not None and len(self._waiting) < WAITING_MAX:
             self._waiting[blobs] = {peer: end for peer, (_, end) in pending.inner().items()}

@@ -47,6 +47,11 @@ class OutgoingDelta(NamedTuple):
     edits: int
 
 
+def _copied(conflict: PlanConflict) -> PlanConflict:
+    is_mutable = isinstance(conflict.kept, list | dict) or isinstance(conflict.lost, list | dict)
+    return deepcopy(conflict) if is_mutable else conflict
+
+
 class Replica:
     """A copy of a plan; `plan` reads and edits it. All methods are thread-safe.
 
@@ -305,7 +310,7 @@ class Replica:
         """
         with self.lock:
             self._collect_conflicts(own_items=own_items)
-            return [deepcopy(self._conflicts.popleft()) for _ in range(len(self._conflicts))]
+            return [_copied(self._conflicts.popleft()) for _ in range(len(self._conflicts))]
 
     def _collect_conflicts(self, *, own_items: bool = False) -> None:
         self._report(self._lost.take(self._is_unsent, own_items=own_items))
@@ -329,7 +334,7 @@ class Replica:
     def conflicts(self) -> list[PlanConflict]:
         """The lost writes, then the reads that are stale now, then the titles that are similar."""
         with self.lock:
-            return deepcopy([*self._lost.all(), *self.stale_reads(), *self._hints()])
+            return [_copied(one) for one in (*self._lost.all(), *self.stale_reads(), *self._hints())]
 
     def stale_reads(self) -> list[PlanConflict]:
         """The declared reads that are stale now."""
