@@ -96,6 +96,7 @@ GOALS: Mapping[str, tuple[str, float]] = {
         for unit, goal in {"bytes": 200, "% of the full state": 10}.items()
     },
     "plans, 10,000 items: open, ms": ("<=", 100),
+    "plans, 10,000 items: open, 2,500 deltas after a trim, ms": ("<=", 100),
     **{
         f"plans, 1,000,000 edits: {what}, peak, second : first half": ("<=", 1.2)
         for what in ("stream", "snapshot", "stored conflicts", "process")

@@ -203,7 +203,7 @@ class Replicator:
                 return await self.run(step())
             finally:
                 self._changed.set()
-                if self.steps.has_unsent:
+                if self.steps.has_unsent or self.replica.is_indexing:
                     self._edited.set()
 
     async def _send(self) -> None:
@@ -229,6 +229,10 @@ class Replicator:
         if self.steps.has_unsent:
             began = clock.monotonic()
             await self._send()
+            await self._step(self.steps.report)
+            await _pause_after(began)
+        elif self.replica.is_indexing:
+            began = clock.monotonic()
             await self._step(self.steps.report)
             await _pause_after(began)
 

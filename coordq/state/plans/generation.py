@@ -120,7 +120,8 @@ class PlanGeneration:
         edit_id = edit.id
         self.positions[edit_id] = position
         latest = edit.number, self.base.generation
-        self.writers[edit.writer] = max(latest, self.writers.get(edit.writer, latest))
+        if latest >= self.writers.get(edit.writer, latest):
+            self.writers[edit.writer] = latest
         for write in edit.writes:
             applied = AppliedWrite(position, write, edit_id, edit.by, edit.at_ms)
             self._unapplied.setdefault(write.item, []).append(applied)

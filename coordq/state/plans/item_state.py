@@ -114,7 +114,8 @@ class ItemState:
         """Whether a write would set a field to what it holds already."""
         found = self.current(write.field)
         if write.action == "set" and found:
-            return to_json(found.write.value) == to_json(write.value)
+            held = found.write.value
+            return held == write.value and to_json(held) == to_json(write.value)
         return write.action == "unset" and not found
 
     def content_hash(self) -> int:

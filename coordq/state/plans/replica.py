@@ -37,6 +37,8 @@ RECENT_MAX: Final = 10_000
 """The most that are kept of each: acknowledged own edits, changes and conflicts not taken yet."""
 RECENT_BYTES: Final = 8 * 1024 * 1024
 """The most JSON of acknowledged own edits that is kept across a trim."""
+TITLES_PAGE: Final = 100
+"""Titles that one search for new conflicts indexes, so that it holds the lock briefly."""
 
 
 class OutgoingDelta(NamedTuple):
@@ -90,6 +92,7 @@ class Replica:
         self._conflicts: deque[PlanConflict] = deque(maxlen=RECENT_MAX)
         self._reported: dict[str, None] = {}
         self._titles: SimilarTitles | None = None
+        self._titles_due: set[str] = set()
         self._use(self._new_generation(read_snapshot(snapshot)))
 
     def _new_generation(self, base: PlanSnapshot) -> PlanGeneration:
@@ -130,6 +133,11 @@ class Replica:
         """Whether a delta has arrived whose predecessor has not."""
         with self.lock:
             return self.generation.document.waiting
+
+    @property
+    def is_indexing(self) -> bool:
+        """Whether `take_conflicts` needs more calls to compare all titles."""
+        return bool(self._titles_due)
 
     def digest(self) -> str:
         """A hash of all values. A trim does not change it."""
@@ -278,7 +286,7 @@ class Replica:
             self._titles = None
         if self._titles is not None:
             changed = {name for name, _ in old.base.lines.items() ^ new.base.lines.items()}
-            self._titles.refresh(map(new.item, changed | {one.write.item for one in old.log}))
+            self._titles_due |= changed | {one.write.item for one in old.log}
         self._acknowledged.clear()
         self._unsent.clear()
         size, merged = sum(own.size for own in edits), len(new.log)
@@ -291,7 +299,7 @@ class Replica:
             size -= own.size
         missed = list(missed_writes(old, new))
         if any(one.write.field == "title" for one in missed):
-            self._report(self._hints())
+            self._report(self._hints(TITLES_PAGE))
         self._changes.extend(missed)
         self._changes.extend(one for one in new.log[:merged] if not old.has_edit(one.edit))
         self._changes.extend(one for one in new.log[merged:] if one.write.action == "conflict")
@@ -316,8 +324,8 @@ class Replica:
         self._report(self._lost.take(self._is_unsent, own_items=own_items))
         self._report(self.stale_reads())
         log = self.generation.log
-        if any(one.write.field == "title" for one in log[self._taken :]):
-            self._report(self._hints())
+        if self._titles_due or any(one.write.field == "title" for one in log[self._taken :]):
+            self._report(self._hints(TITLES_PAGE))
         self._taken = len(log)
 
     def _is_unsent(self, edit: str) -> bool:
@@ -334,7 +342,9 @@ class Replica:
     def conflicts(self) -> list[PlanConflict]:
         """The lost writes, then the reads that are stale now, then the titles that are similar."""
         with self.lock:
-            return [_copied(one) for one in (*self._lost.all(), *self.stale_reads(), *self._hints())]
+            return [
+                _copied(one) for one in (*self._lost.all(), *self.stale_reads(), *self._hints())
+            ]
 
     def stale_reads(self) -> list[PlanConflict]:
         """The declared reads that are stale now."""
@@ -349,14 +359,18 @@ class Replica:
         with self.lock:
             return bool(self.stale_reads()) and item in self._stale_items
 
-    def _hints(self) -> list[PlanConflict]:
+    def _hints(self, limit: int | None = None) -> list[PlanConflict]:
         writes = (one.write for one in self.generation.log[self._titles_checked :])
         names = {write.item for write in writes if write.field in {"title", "exists"}}
         if self._titles is None:
-            self._titles, names = SimilarTitles(), set(self.generation.names())
+            self._titles, names = SimilarTitles(), {one.write.item for one in self.generation.log}
+            names.update(self.generation.base.lines)
         self._titles_checked = len(self.generation.log)
-        self._titles.refresh(map(self.generation.item, names))
-        return self._titles.hints()
+        due = self._titles_due
+        due |= names
+        page = [due.pop() for _ in range(min(limit or len(due), len(due)))]
+        self._titles.refresh(map(self.generation.item, page))
+        return [] if due else self._titles.hints()
 
     def at(self, at_ms: int) -> Replica:
         """A read-only copy with the edits up to a time. Raises LogTrimmed before the last trim."""

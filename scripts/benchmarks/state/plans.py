@@ -112,14 +112,14 @@ def _edit_at_once(pipe: Connection, url: str, process: int, replicas: int, edits
         pipe.send(sum(plan.unsent for plan in mine))
     for plan in mine:
         plan.sync()
-    heard_all = clock.monotonic()
-    pipe.send(heard_all)
+    digests = {plan.digest() for plan in mine}
+    pipe.send(clock.monotonic())
     pipe.recv()
-    pipe.send({plan.digest() for plan in mine})
+    pipe.send(digests)
 
 
 def convergence(url: str, processes: int, each: int, edits: int) -> Figures:
-    """From the last edit until every replica has merged all; then their hashes are counted."""
+    """From the last edit until every replica has merged all and computed its hash."""
 
     def ask(question: str) -> list[Any]:
         for pipe in pipes:
