@@ -197,7 +197,10 @@ def conflict_latency(url: str, count: int) -> Figures:
 
 
 def growth(url: str, edits: int) -> Figures:
-    """The peaks of memory while two replicas edit 100 items; a tenth of the edits conflict."""
+    """The peaks of memory while two replicas edit 100 items; a tenth of the edits conflict.
+
+    The bounded tables of a replica (RECENT_MAX) are full only after 100,000 of these edits.
+    """
     with coordq.connect(url) as client:
 
         def redis_mb(pattern: str) -> float:
