@@ -227,7 +227,7 @@ def test_a_replaced_leader_changes_nothing(tiers: Tiers) -> None:
         tier_calls.merge("6", entry, entry),
     ):
         with pytest.raises(errors.StaleEpoch):
-            tiers.engine.run(stale)
+            tiers.engine.run(stale)  # type: ignore[misc]
 
 
 def test_a_forgotten_entry_is_not_restored(tiers: Tiers) -> None:

@@ -44,12 +44,12 @@ def attack(seed: int) -> int:
     eve.plan["docs"].update(description="one 2", status="x")
     (delta,) = send(eve)
     body = bytearray(delta[10:])
-    assert loro_checksum(body) == delta[6:10]
+    assert loro_checksum(bytes(body)) == delta[6:10]
     for _ in range(random.randint(1, 2)):
         body[random.randrange(len(body))] = random.choice(
             [0, 1, 2, 127, 255, random.randrange(256)]
         )
-    forged = loro_checksum(body) + body
+    forged = loro_checksum(bytes(body)) + body
     forged = ada.generation.checksum(forged) + forged
 
     ada.plan.counter("n").add(1)

@@ -29,7 +29,12 @@ def test_every_value_arrives_as_it_was_written() -> None:
     """That holds for deltas and snapshots, and no caller shares an object with the plan."""
     ada, bob = pair()
     free = {"a/b.😀": [1, 1.0, True, None, 2**63, "\x00\n\u2028"]}
-    values = {"title": "計画", "description": "é😀\n", "status": "done", "assignee": "bob"}
+    values: dict[str, Any] = {
+        "title": "計画",
+        "description": "é😀\n",
+        "status": "done",
+        "assignee": "bob",
+    }
     values |= {"progress": 2.5, "priority": "high", "labels": ["ü"], "task": "t", "fields": free}
     ada.plan.add("all", estimate="90m", **values).fields["a/b.😀"].clear()
     exchange(ada, bob)
@@ -58,7 +63,7 @@ def test_shared_values_merge(*, trimmed: bool) -> None:
         trim(ada, bob)
     exchange(ada, bob)
 
-    assert (ada.plan.set("s"), ada.plan.counter("c").value) == ({"x"}, 0.3)
+    assert (set(ada.plan.set("s")), ada.plan.counter("c").value) == ({"x"}, 0.3)
     assert ada.plan.map("m") == {"ada": 0.1, "bob": 0.2}
     assert [one.kept for one in ada.conflicts()] == [ada.plan.register("r").get()]
     assert ada.plan.ids() == ["docs"]
@@ -124,6 +129,7 @@ def test_a_late_acknowledgement_does_not_cover_a_repeated_edit() -> None:
     bob.plan.counter("n").add()
     batch = bob.outgoing()
     trim(ada, bob)
+    assert batch
     bob.acknowledge(batch.upto)
 
     assert (bob.unsent, ada.merge([batch.data])) == (1, 1)
@@ -136,7 +142,8 @@ def test_a_forgotten_writer_counts_nothing_twice(monkeypatch: pytest.MonkeyPatch
     bob.plan.counter("n").add(1)
     exchange(ada, bob)
     bob.plan.counter("n").add(10)
-    ada.merge([bob.outgoing().data])
+    assert (batch := bob.outgoing())
+    ada.merge([batch.data])
     bob.plan.counter("n").add(100)
     trim(ada, bob)
     exchange(ada, bob)
@@ -240,11 +247,11 @@ def test_trims_keep_memory_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def objects_of(root: object) -> int:
-    seen, level = set(), [root]
+    seen, level = set[int](), [root]
     while level:
         seen.update(map(id, level))
         found = {id(one): one for one in gc.get_referents(*level) if id(one) not in seen}
-        level = [one for one in found.values() if not isinstance(one, Callable | type(sys))]
+        level = [one for one in found.values() if not (callable(one) or isinstance(one, type(sys)))]
     return len(seen)
 
 
