@@ -191,3 +191,9 @@ def test_bad_input_stores_nothing(
     assert error["code"] == code
     assert message in error["message"]
     assert client.memory.namespaces() == {}
+
+
+def test_embed_without_an_embedder_says_so(shell: Shell) -> None:
+    """A bare 0 would look as if all entries had their vectors."""
+    assert "coordq[semantic]" in shell(*words("embed --embedder none")).stderr
+    assert not shell(*words("embed --embedder lexical")).stderr

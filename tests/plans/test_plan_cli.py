@@ -108,6 +108,25 @@ def test_watch_prints_changes_until_its_limit_or_timeout(shell: Shell, plan: Pla
     assert (watch.result()["item"], watch.result()["by"]) == ("a", "bob")
 
 
+def test_output_is_for_people(shell: Shell) -> None:
+    """An estimate has a unit, and an empty answer says so."""
+    shell.line("plan", "edit", "p", "a", "--estimate", "2h")
+
+    assert "2h" in shell("plan", "show", "p", "a").stdout
+    assert "2h" in shell("plan", "history", "p", "a").stdout
+    assert "set-milestone" in shell("plan", "milestones", "p").stderr
+
+
+def test_an_assignee_that_is_set_back_is_reported(shell: Shell) -> None:
+    """The run decides who has the item. An agent without its role learns why it gets nothing."""
+    shell.line("plan", "edit", "p", "a", "--task", "write", "--role", "writer")
+    shell.line("plan", "start", "p", "a")
+    assert "--role" in shell("claim", "--claimant", "ada").stderr
+    shell.line("claim", "--claimant", "ada", "--role", "writer")
+
+    assert "stays ada" in shell("plan", "edit", "p", "a", "--assignee", "bob").stderr
+
+
 @pytest.mark.parametrize(
     ("words", "exit_code", "text"),
     [
@@ -122,6 +141,12 @@ def test_watch_prints_changes_until_its_limit_or_timeout(shell: Shell, plan: Pla
         ("edit p a --flow missing.yaml", 2, "missing.yaml"),
         ("start p a", 2, "neither a task nor a flow"),
         ("set-milestone p m x", 3, "'x'"),
+        ("show p aa", 3, "did you mean 'a'?"),
+        ("detach p x", 3, "coordq plan show p"),
+        ("add p a", 2, "coordq plan edit p a"),
+        ("add p b --after aa", 3, "did you mean 'a'?"),
+        ("edit p a --after a", 2, "other items"),
+        ("edit p a --status Done", 2, "give 'done'"),
         ("delete p", 2, "--yes"),
     ],
 )

@@ -49,6 +49,12 @@ def _text(value: Any) -> str:
     return "" if value is None else one_line(value if isinstance(value, str) else json_text(value))
 
 
+def _field_text(field: str, value: Any) -> str:
+    if field == "estimate" and isinstance(value, int | float):
+        return format_duration(value * 1000)
+    return _text(value)
+
+
 def plan_rows(plans: Iterable[PlanInfo]) -> Iterable[Row]:
     """One row for each plan."""
     return [(one.name, format_time(one.updated_ms), format_size(one.stored_bytes)) for one in plans]
@@ -71,7 +77,7 @@ def item_rows(items: Iterable[PlanItem]) -> Iterable[Row]:
 
 def item_fields(item: Mapping[str, Any]) -> Fields:
     """The fields of an item that are not empty."""
-    return [(name, _text(value)) for name, value in item.items() if value]
+    return [(name, _field_text(name, value)) for name, value in item.items() if value]
 
 
 def progress_lines(name: str, progress: PlanProgress) -> list[str]:
@@ -97,8 +103,8 @@ def milestone_lines(milestones: Iterable[PlanMilestone]) -> Iterable[str]:
 
 def change_row(change: PlanChange) -> tuple[str, ...]:
     """The row of one change."""
-    values = (change.by, change.item, change.field, change.action, change.value)
-    return (format_time(change.at_ms), *map(_text, values))
+    values = (change.by, change.item, change.field, change.action)
+    return (format_time(change.at_ms), *map(_text, values), _field_text(change.field, change.value))
 
 
 def conflict_rows(conflicts: Iterable[PlanConflict]) -> Iterable[Row]:

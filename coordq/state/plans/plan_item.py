@@ -28,6 +28,8 @@ from coordq.suggestions import did_you_mean
 
 T = TypeVar("T")
 _FIELDS: Final = (*FIELD_RULES, "description", "labels")
+_STATUSES: Final = ("todo", "queued", "running", "blocked", "done", "failed", "cancelled")
+"""Statuses with a meaning for progress and `after`; "Done" would silently have none."""
 
 
 class _ItemField(Generic[T]):
@@ -137,8 +139,21 @@ class PlanItem(StateHandle):
             values = {name: getattr(self, name) for name in names}
             return values | {"labels": list(self.labels), "fields": self.fields.to_dict()}
 
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, PlanItem):
+            return NotImplemented
+        return self._replica is other._replica and self.id == other.id
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
     def __repr__(self) -> str:
         return f"PlanItem({self.id!r}, title={self.title!r}, status={self.status!r})"
+
+
+def item_id(item: T | PlanItem) -> T | str:
+    """The id of an item; anything else is returned as it is."""
+    return item.id if isinstance(item, PlanItem) else item
 
 
 def item_writes(
@@ -192,12 +207,18 @@ def _stored_value(item: str, field: str, value: Any) -> Any:
     if field == "estimate" and isinstance(value, str):
         seconds = parse_duration(value)
         return value if seconds is None else seconds
-    return _texts(item, field, value) if field in {"capabilities", "after"} else value
+    if field == "status" and value not in _STATUSES and str(value).lower() in _STATUSES:
+        raise invalid(item, field, value, repr(str(value).lower()))
+    if field in {"capabilities", "after"}:
+        value = _texts(item, field, value)
+    if field == "after" and item in value:
+        raise invalid(item, field, value, "other items")
+    return value
 
 
 def _texts(item: str, field: str, value: object) -> list[str]:
     if isinstance(value, Iterable | None) and not isinstance(value, str):
-        listed = list(value or ())
+        listed = [item_id(one) for one in value or ()]
         if all(isinstance(one, str) for one in listed):
             return sorted(set(listed))
     raise invalid(item, field, value, "a list of texts")

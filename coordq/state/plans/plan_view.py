@@ -11,7 +11,7 @@ from coordq.errors import InvalidInput, InvalidPlanEdit, InvalidTime
 from coordq.names import check_name
 from coordq.number_validation import is_number
 from coordq.state.plans.edits import FieldWrite
-from coordq.state.plans.plan_item import PlanItem, item_writes
+from coordq.state.plans.plan_item import PlanItem, item_id, item_writes
 from coordq.state.plans.records import PlanChange, PlanConflict
 from coordq.state.plans.shared_values import (
     ReplicaProtocol,
@@ -47,21 +47,23 @@ class PlanView:
             self._replica.edit([FieldWrite(item, "exists", "set", value=True), *writes])
             return PlanItem(self._replica, item)
 
-    def remove(self, item: str) -> None:
+    def remove(self, item: str | PlanItem) -> None:
         """Removes an item; concurrent edits of it become conflicts. Raises PlanItemNotFound."""
         with self._replica.lock:
             self._replica.edit([FieldWrite(self[item].id, "exists", "unset")])
 
     def get(self, item: str) -> PlanItem | None:
         """The item with this id, or None."""
-        return PlanItem(self._replica, item) if item in self else None
+        return PlanItem(self._replica, item_id(item)) if item in self else None
 
-    def __getitem__(self, item: str) -> PlanItem:
+    def __getitem__(self, item: str | PlanItem) -> PlanItem:
+        item = item_id(item)
         if item not in self:
             raise item_not_found(item)
         return PlanItem(self._replica, item)
 
     def __contains__(self, item: object) -> bool:
+        item = item_id(item)
         if not isinstance(item, str) or "/" in item:
             return False
         with self._replica.lock:
@@ -87,12 +89,13 @@ class PlanView:
         with self._replica.lock:
             return {item.id: item.to_dict() for item in self}
 
-    def history(self, item: str) -> list[PlanChange]:
+    def history(self, item: str | PlanItem) -> list[PlanChange]:
         """The changes of an item, or of a shared value such as `map/settings`, oldest first.
 
         Of the time before the last trim, it has the latest 20 and the last write of each field.
         Raises PlanItemNotFound.
         """
+        item = item_id(item)
         with self._replica.lock:
             if not isinstance(item, str) or not self._replica.generation.item(item).history:
                 raise item_not_found(item)

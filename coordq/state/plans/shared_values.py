@@ -44,8 +44,8 @@ class ReplicaProtocol(Protocol):
 def item_not_found(item: object) -> PlanItemNotFound:
     """The error for an id that is not in the plan."""
     return PlanItemNotFound(
-        f"The plan has no item {item!r:.110}: it was removed, or has not arrived. "
-        "Add it, or call sync().",
+        f"The plan has no item {item!r:.110}: check the id. If another agent has just added it, "
+        "call sync() first.",
         item=item,
     )
 
@@ -84,6 +84,9 @@ class SharedRegister(StateHandle):
         """Replaces the value. Raises InvalidPlanEdit unless it is JSON."""
         self._write(self._field, "set", value)
 
+    def __repr__(self) -> str:
+        return f"SharedRegister({self.get()!r})"
+
 
 class SharedCounter(StateHandle):
     """A sum that starts at 0, and to which everybody's amounts count exactly once."""
@@ -97,6 +100,9 @@ class SharedCounter(StateHandle):
     def add(self, amount: float = 1) -> None:
         """Adds a number, which may be negative. Raises InvalidPlanEdit."""
         self._write(self._field, "increment", amount)
+
+    def __repr__(self) -> str:
+        return f"SharedCounter({self.value!r})"
 
 
 def free_field(item: str, key: object) -> str:
@@ -221,6 +227,9 @@ class SharedText(StateHandle):
 
     def __len__(self) -> int:
         return len(str(self))
+
+    def __repr__(self) -> str:
+        return f"SharedText({str(self)!r})"
 
 
 def splices(old: str, new: str) -> list[list[Any]]:

@@ -26,7 +26,7 @@ from coordq.errors import (
 )
 from coordq.names import check_name
 from coordq.state.plans.item_run import ENDED_STATUSES, ItemRun
-from coordq.state.plans.plan_item import PlanItem
+from coordq.state.plans.plan_item import PlanItem, item_id
 from coordq.state.plans.plan_progress import (
     MILESTONES_MAP,
     PlanMilestone,
@@ -81,7 +81,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         if type(again) is not bool:
             raise InvalidOption(f"again={again!r} must be True or False.", option="again")
         await self._call(self._replicator.sync)
-        fields = self[item.id if isinstance(item, PlanItem) else item].to_dict()
+        fields = self[item].to_dict()
         name = fields["id"]
         run = (await self._follow([name, *fields["after"]])).get(name)
         if run and not (again and run.status in ENDED_STATUSES):
@@ -100,8 +100,12 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
 
     def _check_done(self, name: str, after: list[str]) -> None:
         if waiting := [one for one in after if one not in self or self[one].status != "done"]:
+            listed = ", ".join(
+                f"{one} ({self[one].status if one in self else 'not in the plan'})"
+                for one in waiting
+            )
             raise Conflict(
-                f"Item {name!r} comes after {', '.join(waiting):.200}: start it when that is done, "
+                f"Item {name!r} comes after {listed:.200}: start it when that is done, "
                 "or change its `after`.",
                 item=name,
                 after=waiting,
@@ -137,7 +141,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         Unless it has ended, its status is todo again.
         Raises InvalidName, ReadOnly, RedisUnreachable.
         """
-        name = check_name("item", item.id if isinstance(item, PlanItem) else item)
+        name = check_name("item", item_id(item))
         await self._follow([name])
         had_run = await self._run(self._replicator.follower.runs.detach(name))
         await self._follow([name])
@@ -154,7 +158,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         if not isinstance(name, str) or not name.strip():
             raise InvalidPlanEdit(f"Milestone {name!r:.60}: give it a name.")
         listed = needs if isinstance(needs, Iterable) and not isinstance(needs, str) else ()
-        ids = {self[one.id if isinstance(one, PlanItem) else one].id for one in listed}
+        ids = {self[one].id for one in listed}
         if not ids:
             raise InvalidPlanEdit(f"Milestone {name!r}, needs={needs!r:.60}: give a list of items.")
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -24,7 +24,15 @@ if TYPE_CHECKING:
     from coordq.client.sync_api.state.memory import MemoryAPI
     from coordq.state.memory.entry import AddedEntry
 
-memory_command = CLIGroup("memory", help="Add, search and forget what agents remember.")
+_EXAMPLES: Final = """\b
+Examples:
+  coordq memory add "Run the migration before the deploy" --type procedural --tag deploy
+  coordq memory search how to deploy
+  coordq memory consensus "Use Postgres" --for ada --against "bob=more to run"
+"""
+memory_command = CLIGroup(
+    "memory", help="Add, search and forget what agents remember.", epilog=_EXAMPLES
+)
 memory_command.commands.update(at_work_commands.commands)
 
 _embedder_option = option(
@@ -182,7 +190,10 @@ def memory_search_consensus(cli: GlobalOptions, *, words: tuple[str, ...], **opt
 @_embedder_option
 def memory_embed(cli: GlobalOptions, *, embedder: str | None) -> None:
     """Compute the missing vectors now, so that new entries are found by their meaning."""
-    count = cli.client.memory.using(embedder=embedder).embed()
+    memory = cli.client.memory.using(embedder=embedder)
+    count = memory.embed()
+    if not count and not cli.json and memory.stats().ranking == "words":
+        print_text("No embedder is in use: install coordq[semantic], or give --embedder.", err=True)
     cli.print({"embedded": count}, f"entries embedded: {count:,}")
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordq.errors import Conflict
+from coordq.errors import Conflict, InvalidPlanEdit, PlanItemNotFound
 from coordq.interfaces.cli.click_base import SETTINGS, CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.option_mapping import to_options
@@ -19,10 +19,12 @@ from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.views import plans as views
 from coordq.interfaces.views.table import print_json, print_json_line, print_table, print_text
 from coordq.interfaces.views.text_format import value_text
+from coordq.suggestions import did_you_mean
 from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.client.sync_api.state.plan import Plan
+    from coordq.state.plans.plan_view import PlanView
 
 _EXAMPLES: Final = """\b
 Examples:
@@ -63,6 +65,17 @@ plan_command = CLIGroup(
 def _open(cli: GlobalOptions, name: str, me: str = "") -> Plan:
     """Open a plan; it is closed with the client. Raises PlanNotFound."""
     return cli.client.plans.open(name, me=me or user_name(), create=False)
+
+
+def _check_items(plan: PlanView, name: str, *items: str) -> None:
+    """Raise PlanItemNotFound, with advice for a shell, unless the plan has all these items."""
+    for item in items:
+        if item not in plan:
+            hint = did_you_mean(item, plan.ids()) or "."
+            raise PlanItemNotFound(
+                f"Plan {name} has no item {item!r:.110}{hint} `coordq plan show {name}` lists all.",
+                item=item,
+            )
 
 
 def _to_fields(chosen: dict[str, Any]) -> dict[str, Any]:
@@ -113,6 +126,7 @@ def plan_show(
     plan = _open(cli, name)
     view = plan if at is None else plan.at(at)
     if item is not None:
+        _check_items(view, name, item)
         cli.print_fields(view[item].to_dict(), views.item_fields)
         return
     progress = plan.progress() if at is None else None
@@ -123,6 +137,8 @@ def plan_show(
     if progress is not None:
         print_text(*views.progress_lines(name, progress), "")
     empty = f"It has no items: add one with `coordq plan add {name} ITEM`."
+    if at is not None:
+        empty = "It had no items then."
     print_table(views.ITEM_COLUMNS, views.item_rows(view), empty=empty)
 
 
@@ -136,6 +152,12 @@ def plan_add(
     """Add an item."""
     fields = _to_fields(chosen)
     plan = _open(cli, name, me)
+    if item in plan:
+        raise InvalidPlanEdit(
+            f"Plan {name} has an item {item!r} already. Use `coordq plan edit {name} {item}`.",
+            item=item,
+        )
+    _check_items(plan, name, *chosen["after"])
     added = plan.add(item, labels=label, **fields)
     plan.sync()
     cli.print(added.to_dict(), f"item {item} is added")
@@ -161,6 +183,7 @@ def plan_edit(
     if not (fields or label or remove_label):
         raise click.UsageError("There is nothing to change: give an option, such as --status done.")
     plan = _open(cli, name, me)
+    _check_items(plan, name, item, *chosen["after"])
     found = plan[item]
     if found.run and fields.keys() & {"status", "progress"}:
         raise Conflict(
@@ -172,6 +195,11 @@ def plan_edit(
         fields["labels"] = sorted({*found.labels, *label} - set(remove_label))
     found.update(**fields)
     plan.sync()
+    if found.run and "assignee" in fields:
+        plan.refresh()
+        if found.assignee != fields["assignee"] and not cli.json:
+            kept = found.assignee or "empty"
+            print_text(f"The assignee stays {kept}: the item follows {found.run}.", err=True)
     cli.print(found.to_dict(), f"item {item} is changed")
 
 
@@ -186,6 +214,7 @@ def plan_count(
 ) -> None:
     """Add an amount to a counter of an item, and print its value."""
     plan = _open(cli, name, me)
+    _check_items(plan, name, item)
     found = plan[item].counter(counter)
     found.add(amount)
     plan.sync()
@@ -199,6 +228,7 @@ def plan_count(
 def plan_remove(cli: GlobalOptions, *, name: str, item: str, me: str) -> None:
     """Remove an item. Its task or flow is not cancelled."""
     plan = _open(cli, name, me)
+    _check_items(plan, name, item)
     plan.remove(item)
     plan.sync()
     plan.detach(item)
@@ -224,7 +254,9 @@ def plan_start(
     **chosen: Any,
 ) -> None:
     """Start the task or flow of an item, unless it was started before, and print its id."""
-    handle = _open(cli, name).start(item, again=again, **to_options(chosen))
+    plan = _open(cli, name)
+    _check_items(plan, name, item)
+    handle = plan.start(item, again=again, **to_options(chosen))
     facts = {"item": item, "id": handle.id, "created": handle.created}
     if not handle.created and not cli.json:
         print_text(f"Item {item} was started before; after its end, --again repeats it.", err=True)
@@ -240,7 +272,9 @@ def plan_start(
 @_item_argument
 def plan_detach(cli: GlobalOptions, *, name: str, item: str) -> None:
     """Let an item no longer follow its task or flow, which is not cancelled."""
-    detached = _open(cli, name).detach(item)
+    plan = _open(cli, name)
+    if not (detached := plan.detach(item)):  # a removed item may still have a run
+        _check_items(plan, name, item)
     text = "is detached" if detached else "was not started"
     cli.print({"item": item, "detached": detached}, f"item {item} {text}")
 
@@ -251,6 +285,8 @@ def plan_milestones(cli: GlobalOptions, *, name: str) -> None:
     """List the milestones: what is done, when each is expected, and why it is at risk."""
     milestones = _open(cli, name).milestones()
     cli.print(milestones, *views.milestone_lines(milestones))
+    if not milestones and not cli.json:
+        print_text("There are no milestones: add one with `coordq plan set-milestone`.", err=True)
 
 
 @plan_command.command("set-milestone")
@@ -270,6 +306,7 @@ def plan_set_milestone(
 ) -> None:
     """Add or replace a milestone, which is reached when the given items are done."""
     plan = _open(cli, name, me)
+    _check_items(plan, name, *needs)
     plan.set_milestone(milestone, needs=needs, by=by)
     plan.sync()
     for one in plan.milestones():

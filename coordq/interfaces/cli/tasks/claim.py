@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -13,8 +13,16 @@ from coordq.interfaces.cli.message_body import read_text
 from coordq.interfaces.cli.param_types import DURATION
 from coordq.json_fields import read_json
 
+_EXAMPLE: Final = """\b
+Example:
+  task=$(coordq claim --claimant ada --role writer --wait 1m --json)
+  token=$(printf %s "$task" | jq -r .token)    # .name and .args say what to do
+  coordq beat "$token" --done 1 --total 2
+  coordq finish "$token" --text "the result"
+"""
 
-@click.command("claim", cls=CLICommand)
+
+@click.command("claim", cls=CLICommand, epilog=_EXAMPLE)
 @click.argument("names", metavar="[NAME]...", nargs=-1)
 @option("--claimant NAME", "The name of the agent; its statistics are kept by it.", required=True)
 @option("--role NAME", "The role of the agent.", default="")
@@ -33,7 +41,10 @@ def claim_command(
     """
     task = cli.client.tasks.claim(capabilities=capability, queues=queue, **options)
     if task is None:
-        raise TaskNotFound("No task is ready for this agent. Try again, or use --wait.")
+        raise TaskNotFound(
+            "No task is ready for this agent. Use --wait; if tasks are queued, give the --role, "
+            "--capability and --queue that they need."
+        )
     cli.print(task.to_json(), task.token)
 
 

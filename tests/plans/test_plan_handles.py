@@ -1,0 +1,49 @@
+"""Items and shared values behave as a Python programmer expects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+import coordq
+from coordq import Plan
+from coordq.errors import Conflict
+
+pytestmark = pytest.mark.live
+
+
+@pytest.fixture
+def plan(redis_url: str, namespace: str) -> Iterator[Plan]:
+    """An empty plan."""
+    with coordq.connect(redis_url, namespace=namespace) as client:
+        yield client.plans.open("p", me="ada")
+
+
+def test_an_item_stands_for_its_id(plan: Plan) -> None:
+    """What `add` and a loop over the plan give can be passed back to it."""
+    first = plan.add("a")
+    second = plan.add("b", after=[first], reads=[first])
+
+    assert (second.after, second.reads) == (["a"], ["a"])
+    assert first in plan
+    assert {first, second} == set(plan)
+    assert plan.history(first) == plan.history("a")
+    plan.remove(first)
+    assert first not in plan
+
+
+def test_shared_values_print_their_values(plan: Plan) -> None:
+    """An address in memory helps nobody at a prompt."""
+    values = [plan.add("a", description="x").text, plan.counter("c"), plan.register("r")]
+
+    assert str(values) == "[SharedText('x'), SharedCounter(0), SharedRegister(None)]"
+
+
+def test_a_refused_start_says_how_the_earlier_items_stand(plan: Plan) -> None:
+    """Nobody should wait for an item whose id is mistyped."""
+    plan.add("a")
+    plan.add("b", task="build", after=["a", "typo"])
+
+    with pytest.raises(Conflict, match=r"a \(todo\), typo \(not in the plan\)"):
+        plan.start("b")
