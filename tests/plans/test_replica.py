@@ -142,7 +142,8 @@ def test_a_forgotten_writer_counts_nothing_twice(monkeypatch: pytest.MonkeyPatch
     bob.plan.counter("n").add(1)
     exchange(ada, bob)
     bob.plan.counter("n").add(10)
-    assert (batch := bob.outgoing())
+    batch = bob.outgoing()
+    assert batch
     ada.merge([batch.data])
     bob.plan.counter("n").add(100)
     trim(ada, bob)
