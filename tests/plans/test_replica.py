@@ -146,6 +146,7 @@ def test_a_forgotten_writer_counts_nothing_twice(monkeypatch: pytest.MonkeyPatch
     assert batch
     ada.merge([batch.data])
     bob.plan.counter("n").add(100)
+    trim(ada)
     trim(ada, bob)
     exchange(ada, bob)
 

@@ -178,12 +178,13 @@ def check_conflicts(run: Steps) -> None:
     plan, saw = network.settle().plan, network.saw
     writes = [one for one in plan.history("a") if one.field == "fields.x"]
     expected = {}
+    trimmed = new_replica("late", snapshot=network.settle().snapshot()).plan
 
     for index, one in enumerate(writes):
         for later in writes[index + 1 :]:
             relation = "before" if one.value in saw[later.value] else "concurrent"
             assert later.value not in saw[one.value]
-            assert plan.compare(one, later) == relation
+            assert plan.compare(one, later) == trimmed.compare(one, later) == relation
             if relation == "concurrent":
                 expected[one.value] = later.value
     assert {c.lost: c.kept for c in plan.conflicts() if c.field == "fields.x"} == expected

@@ -7,7 +7,8 @@ from hashlib import blake2b
 from typing import Final
 
 from coordq.causal_clock import CausalRelation
-from coordq.state.plans.edits import PlanEdit, read_edit
+from coordq.state.plans.edit_order import compare_trimmed, extended_order
+from coordq.state.plans.edits import FieldWrite, PlanEdit, read_edit
 from coordq.state.plans.item_state import AppliedWrite, ItemState
 from coordq.state.plans.loro_document import Clock, EditPosition, LoroDocument
 from coordq.state.plans.records import PlanConflict
@@ -15,7 +16,7 @@ from coordq.state.plans.snapshot import PlanSnapshot
 from coordq.stored_data import log_unreadable
 
 WRITERS_KEPT: Final = 4096
-"""A snapshot knows the last edit of so many writers, the latest ones."""
+"""A snapshot knows the last edit of so many writers, and of all since the snapshot before it."""
 _CHECKSUM_BYTES: Final = 6
 
 
@@ -104,9 +105,7 @@ class PlanGeneration:
         parts = [(delta[:_CHECKSUM_BYTES], delta[_CHECKSUM_BYTES:]) for delta in deltas]
         intact = [body for checksum, body in parts if checksum == self.checksum(body)]
         batches, refused = self.document.merge(intact)
-        for edits, texts in batches:
-            for name, text in texts.items():
-                self._item_to_change(name).set_text(text)
+        for edits, _ in batches:
             for position, text in edits:
                 try:
                     edit = read_edit(text)
@@ -114,6 +113,8 @@ class PlanGeneration:
                     refused += 1
                 else:
                     self._apply(position, edit)
+        for name in {name for batch in batches for name in batch.texts}:
+            self._item_to_change(name).set_text(self.document.text(name))
         return refused + len(parts) - len(intact)
 
     def _apply(self, position: EditPosition, edit: PlanEdit) -> None:
@@ -123,6 +124,8 @@ class PlanGeneration:
         if latest >= self.writers.get(edit.writer, latest):
             self.writers[edit.writer] = latest
         for write in edit.writes:
+            if write.action == "splice" and edit.writes[0].field == "exists":
+                self._note_first_text(position, write)
             applied = AppliedWrite(position, write, edit_id, edit.by, edit.at_ms)
             self._unapplied.setdefault(write.item, []).append(applied)
             self.log.append(applied)
@@ -130,6 +133,16 @@ class PlanGeneration:
                 self._created[write.item] = min(position, self._created.get(write.item, position))
             if write.field.startswith("reads."):
                 self.readers.add(write.item)
+
+    def _note_first_text(self, position: EditPosition, write: FieldWrite) -> None:
+        """Notes the description of an added item, if its writer knew no earlier item of that id."""
+        history = self.item(write.item).history
+        earlier = [one.position for one in history if one.position < position]
+        seen = self.document.clock(position) if earlier else {}
+        match write.value:
+            case [[0, 0, str(text)]] if text and write.item not in self.base.lines:
+                if all(seen.get(one.peer, 0) <= one.counter for one in earlier):
+                    self.document.note_first_text(write.item, text, position)
 
     def compare(self, one: str, other: str) -> CausalRelation:
         """What one edit is to another, by their ids."""
@@ -144,10 +157,12 @@ class PlanGeneration:
             if self.document.clock(later).get(earlier.peer, 0) <= earlier.counter:
                 return CausalRelation.CONCURRENT
             before = first < second
-        elif (first or second) and self.has_edit(one) and self.has_edit(other):
+        elif not (self.has_edit(one) and self.has_edit(other)):
+            return CausalRelation.UNKNOWN
+        elif first or second:
             before = first is None
         else:
-            return CausalRelation.UNKNOWN
+            return compare_trimmed(self.base.order, one, other)
         return CausalRelation.BEFORE if before else CausalRelation.AFTER
 
     def clock_at(self, at_ms: int) -> Clock:
@@ -168,14 +183,16 @@ class PlanGeneration:
             elif self._items[name].content_hash():
                 lines[name] = self._items[name].line()
         writers = sorted(self.writers.items(), key=lambda one: (-one[1][1], one[0]))
+        kept = max(WRITERS_KEPT, sum(at == self.base.generation for _, (_, at) in writers))
         return PlanSnapshot(
             generation=self.base.generation + 1,
             at_ms=min(now_ms, max([self.base.at_ms, *(one.at_ms for one in self.log)])),
             digest=self.digest(),
-            writers=dict(writers[:WRITERS_KEPT]),
-            forgotten=max([self.base.forgotten, *(at for _, (_, at) in writers[WRITERS_KEPT:])]),
+            writers=dict(writers[:kept]),
+            forgotten=max([self.base.forgotten, *(at for _, (_, at) in writers[kept:])]),
             readers=sorted(self.readers & lines.keys()),
             conflicts=conflicts,
             lines=lines,
+            order=extended_order(self.base.order, self.document, self.positions),
             texts=self.document.export_texts(lines),
         )

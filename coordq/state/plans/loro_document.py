@@ -35,10 +35,10 @@ class EditPosition(NamedTuple):
 
 
 class ImportResult(NamedTuple):
-    """What deltas have added: edits in causal order, and each changed text by item."""
+    """What deltas have added: edits in causal order, and the items whose text has changed."""
 
     edits: list[tuple[EditPosition, Any]]
-    texts: dict[str, str]
+    texts: set[str]
 
 
 def _import_loro() -> Any:
@@ -74,8 +74,10 @@ class LoroDocument:
         self._unsaved: tuple[int, int] | None = None
         """The counters of own edits that `_applied` lacks; only a merge needs them there."""
         self._waiting: dict[tuple[bytes, ...], Clock] = {}
+        self._first_texts: dict[str, dict[str, set[tuple[int, int]]]] = {}
+        """By item and text, the peer and the counter at which each copy of it starts."""
         self._rebuild()
-        self._start = self.clock()
+        self._start, self._start_vector = self.clock(), self._doc.oplog_vv
 
     @_converted_errors()
     def _rebuild(self) -> None:
@@ -105,9 +107,62 @@ class LoroDocument:
     def splice(self, item: str, splices: Iterable[Sequence[Any]]) -> str:
         """Edits the text of an item as part of the next commit, and returns the new text."""
         text = self._doc.get_text(f"t:{item}")
+        shown = self._shown(item)  # It stays valid, because the last splice comes first.
         for start, deleted, inserted in splices:
-            text.splice(text.len_unicode if start is None else start, deleted, inserted)
-        return str(text.to_string())
+            end = sum(map(len, shown))
+            first, at = end if start is None else start, 0
+            for part in reversed(shown):
+                end -= len(part)
+                if cut := part[max(0, first - end) : max(0, first + deleted - end)]:
+                    text.splice(cut.start, len(cut), "")
+                if end <= first <= end + len(part):
+                    at = part.start + first - end
+            text.splice(at, 0, inserted)
+        return self.text(item)
+
+    def note_first_text(self, item: str, text: str, position: EditPosition) -> None:
+        """Notes that an edit has created an item with this text. Equal ones are shown once."""
+        copies = self._first_texts.setdefault(item, {}).setdefault(text, set())
+        copies.add((position.peer, position.counter - len(text)))
+
+    @_converted_errors()
+    def text(self, item: str) -> str:
+        """The text of an item."""
+        whole = self._doc.get_text(f"t:{item}").to_string()
+        return "".join(whole[part.start : part.stop] for part in self._shown(item))
+
+    def _shown(self, item: str) -> list[range]:
+        """The parts of loro's text to show. Of equal first texts: the edited ones, or else one."""
+        text = self._doc.get_text(f"t:{item}")
+        hidden: list[int] = []
+        for first, copies in self._first_texts.get(item, {}).items():
+            if len(copies) > 1:
+                starts = list(self._unedited(text, first, copies))
+                for start in starts[1:] if len(starts) == len(copies) else starts:
+                    hidden += start, start + len(first)
+        bounds = [0, *sorted(hidden), text.len_unicode]
+        return list(map(range, bounds[::2], bounds[1::2]))
+
+    def _unedited(self, text: Any, first: str, copies: set[tuple[int, int]]) -> Iterator[int]:
+        whole, start, last = text.to_string(), 0, len(first) - 1
+        while (start := whole.find(first, start)) >= 0:
+            ends = [(text.get_cursor(start + at, self._loro.Side.Middle).id, at) for at in (0, last)]
+            origins = {(end.peer, end.counter - at) for end, at in ends}
+            if len(origins) == 1 and origins <= copies:
+                yield start
+                start += last
+            start += 1
+
+    @_converted_errors()
+    def parents(self) -> dict[tuple[int, int], list[tuple[int, int]]]:
+        """By peer and counter, the operations of other peers that an operation follows directly."""
+        log = read_json(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
+        found = {}
+        for change in log["changes"]:
+            ids = (one.split("@") for one in (change["id"], *change["deps"]))
+            own, *others = ((int(log["peers"][int(index)]), int(counter)) for counter, index in ids)
+            found[own] = [one for one in others if one[0] != own[0]]
+        return found
 
     @_converted_errors()
     def commit(self, edit: str, start: int) -> EditPosition:
@@ -136,7 +191,7 @@ class LoroDocument:
         fresh.peer_id = 0
         for name, text in sorted(self._doc.get_deep_value().items()):
             if text and isinstance(text, str) and name.startswith("t:") and name[2:] in items:
-                fresh.get_text(name).insert(0, text)
+                fresh.get_text(name).insert(0, self.text(name[2:]))
         fresh.commit()
         return bytes(fresh.export(self._loro.ExportMode.Snapshot())) if fresh.len_ops else b""
 
@@ -210,8 +265,9 @@ class LoroDocument:
                     items.add(container.removeprefix(_TEXT_ID).removesuffix(":Text"))
                 else:
                     raise ValueError("a delta changes something that is no part of a plan")
-        texts = {item: self._doc.get_text(f"t:{item}").to_string() for item in items}
-        return ImportResult(sorted(edits), texts)
+        for item in items:
+            self._doc.get_text(f"t:{item}").to_string()  # a forged text fails here, and is refused
+        return ImportResult(sorted(edits), items)
 
 
 def includes(clock: Clock, other: Clock) -> bool:

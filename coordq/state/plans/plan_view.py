@@ -124,8 +124,9 @@ class PlanView:
     def compare(self, one: PlanChange, other: PlanChange) -> CausalRelation:
         """Whether `one` happened before `other`, after it, or concurrently, by vector clocks.
 
-        The answer is `unknown` for edits of two writers that are both older than the last trim. An
-        edit that was repeated after a trim counts as made then. Raises InvalidInput.
+        Trims keep the latest 256 KiB of this order; for two writers' edits that are both older, the
+        answer is `unknown`. An edit that was repeated after a trim counts as made then. Raises
+        InvalidInput.
         """
         if not all(isinstance(change, PlanChange) for change in (one, other)):
             raise InvalidInput("compare() takes two changes, as history() and watch() give them.")

@@ -46,6 +46,8 @@ class PlanSnapshot:
     """The items that have declared reads."""
     conflicts: list[PlanConflict] = field(default_factory=list)
     lines: dict[str, bytes] = field(default_factory=dict)
+    order: bytes = b""
+    """See `edit_order.py`."""
     texts: bytes = b""
 
     def pack(self) -> bytes:
@@ -60,7 +62,7 @@ class PlanSnapshot:
             "names": " ".join(self.lines),
             "conflicts": [conflict.to_json() for conflict in self.conflicts],
         }
-        parts = [to_json(header).encode(), *self.lines.values(), self.texts]
+        parts = [to_json(header).encode(), *self.lines.values(), self.order, self.texts]
         return zlib.compress(b"\n".join(parts), 3)
 
 
@@ -81,7 +83,7 @@ def _unpack(data: bytes) -> PlanSnapshot:
     if not stream.eof or not is_json(header, 64):
         raise ValueError("it is incomplete, too large or not valid JSON")
     names = header["names"].split()
-    *lines, texts = rest.split(b"\n", len(names))
+    *lines, order, texts = rest.split(b"\n", len(names) + 1)
     return PlanSnapshot(
         id=blake2b(data, digest_size=16).digest(),
         generation=header["generation"],
@@ -92,5 +94,6 @@ def _unpack(data: bytes) -> PlanSnapshot:
         readers=header["readers"],
         conflicts=[PlanConflict(**fields) for fields in header["conflicts"]],
         lines=dict(zip(names, lines, strict=True)),
+        order=order,
         texts=texts,
     )
