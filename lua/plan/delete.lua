@@ -14,7 +14,7 @@ Its id is remembered for 90 days, so that a replica can tell a deleted plan from
 local REMEMBERED_S = 90 * 86400
 if (plan.id or '') ~= ARGV[2] then return nil end
 redis.call('UNLINK', plan_key, deltas_key, KEYS[1] .. 'plan-snapshot:' .. (plan.snapshot or ''))
-for _, kind in ipairs({ 'conflicts', 'conflict-ids', 'old-conflict-ids', 'runs', 'starts', 'turn' }) do
+for _, kind in ipairs({ 'conflicts', 'conflict-ids', 'old-conflict-ids', 'runs', 'starts', 'refreshed' }) do
   redis.call('UNLINK', KEYS[1] .. 'plan-' .. kind .. ':' .. ARGV[1])
 end
 redis.call('ZREM', KEYS[1] .. 'plans', ARGV[1])

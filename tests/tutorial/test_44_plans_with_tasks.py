@@ -37,7 +37,7 @@ def test_an_item_follows_its_task(client: Client) -> None:
         plan.refresh()  # or wait a moment: open replicas do it every second
 
         assert (plan["guide"].status, plan["guide"].progress) == ("done", 100)
-        assert plan["guide"].assignee == client.workers.list()[0].name
+        assert plan["guide"].assignee == "ada"
         assert not plan.start("guide").created  # again=True would repeat it
 
 
@@ -52,6 +52,7 @@ def test_an_item_can_carry_a_flow(client: Client) -> None:
         plan.start("chapter")
 
         wait_until(lambda: plan["chapter"].status == "done")
+        assert plan["chapter"].assignee == "ada"
 
 
 def test_a_milestone_says_why_it_is_at_risk(client: Client, shell: Shell) -> None:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from coordq import clock
+from coordq.client.memory.at_work.track_records import AgentResolver
 from coordq.client.operations import flows, tasks
 from coordq.client.operations.operation import PAGE, Operation, RedisCommand, chunks
 from coordq.engine import keys, plan_keys
 from coordq.engine.call import Call
 from coordq.engine.replication import replicated
 from coordq.errors import CoordqError, InvalidOption, PlanNotFound, UnrecognizedData
+from coordq.fleet.agents.directory import Directory
+from coordq.fleet.agents.registry import get_agents
 from coordq.ids import is_id, new_id, shard_of
 from coordq.progress import Progress, parse_progress
 from coordq.state.plans.item_run import ItemRun
@@ -26,6 +30,7 @@ from coordq.work.options import TaskOptions, make_template
 from coordq.work.payload import dump_args
 
 READ_MAX: Final = 100
+AGENTS_CACHED: Final = 10_000
 _STATUS_BY_LETTER: Final = {
     **dict.fromkeys("wdq", "queued"),
     "r": "running",
@@ -45,6 +50,8 @@ class ItemRuns:
     shards: int
     plan: str
     shard: int
+    _agents: dict[tuple[str, str, str], str] = field(default_factory=dict, compare=False)
+    """By run, claimant and name, the agent of a task that runs in a worker."""
 
     @property
     def root(self) -> str:
@@ -179,7 +186,24 @@ class ItemRuns:
                 if run.is_flow and run.has_record:
                     with suppress(UnrecognizedData):
                         runs[run.item] = _with_steps(run, (yield get_graph_page(run.id, 0)))
-        return runs
+        return runs | (yield from self._with_agents(runs))
+
+    def _with_agents(self, runs: Mapping[str, ItemRun]) -> Operation[dict[str, ItemRun]]:
+        """Returns the runs that a process of a worker has claimed, with the name of the agent."""
+        found, resolver = {}, None
+        for item, run in runs.items():
+            if not run.worker or "/" not in run.worker:
+                continue
+            key = run.id, run.worker, run.step_task or run.name
+            if not (agent := self._agents.get(key)):
+                if resolver is None:
+                    resolver = AgentResolver(directory := Directory())
+                    directory.apply((yield get_agents()), clock.monotonic())
+                if len(self._agents) >= AGENTS_CACHED:
+                    self._agents.clear()
+                agent = self._agents[key] = resolver.agent_of(*key[1:])
+            found[item] = replace(run, worker=agent or None)
+        return found
 
     def _read_run(self, item: bytes, *row: bytes) -> ItemRun:
         entry, outcome, record, reported, due, flow_state, total, left = row
@@ -200,8 +224,8 @@ class ItemRuns:
 
 
 def _worker_name(claimant: str) -> str:
-    """A claimant without the number of its process; "" for none."""
-    return "" if claimant == "-" else claimant.partition("/")[0]
+    """The claimant of a record; "" for none."""
+    return "" if claimant == "-" else claimant
 
 
 def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> ItemRun:
@@ -224,7 +248,9 @@ def _with_record(run: ItemRun, record: bytes, progress: Progress | None) -> Item
 def _with_steps(run: ItemRun, page: FlowGraphPage) -> ItemRun:
     """Adds who works on a flow, or did last, and whether it waits: by its first 500 steps."""
     claimed = [
-        (one.state == "running", one.since_ms, one.worker) for one in page.steps if one.worker
+        (one.state == "running", one.since_ms, one.worker, one.name)
+        for one in page.steps
+        if one.worker
     ]
     states, status = {step.state for step in page.steps}, run.status
     if status == "running" and page.pages == 1:
@@ -232,4 +258,5 @@ def _with_steps(run: ItemRun, page: FlowGraphPage) -> ItemRun:
             status = "blocked"
         elif states <= {"waiting", "ready", "scheduled"}:
             status = "queued"
-    return replace(run, status=status, worker=_worker_name(max(claimed)[2]) if claimed else None)
+    worker, task = max(claimed)[2:] if claimed else (None, "")
+    return replace(run, status=status, worker=worker, step_task=task)

@@ -27,7 +27,9 @@ class ItemRun:
     has_record: bool = True
     """False when its record has expired, and only its outcome is left."""
     worker: str | None = None
-    """Who has it or ended it. "": it was given back. None: unknown, or it was never claimed."""
+    """The agent that has it or ended it. "": it was given back. None: unknown, or never claimed."""
+    step_task: str = ""
+    """For a flow, the name of the task that `worker` has claimed."""
     since_ms: int = 0
     """When a task entered its state."""
     due_ms: int = 0

@@ -146,7 +146,9 @@ class LoroDocument:
     def _unedited(self, text: Any, first: str, copies: set[tuple[int, int]]) -> Iterator[int]:
         whole, start, last = text.to_string(), 0, len(first) - 1
         while (start := whole.find(first, start)) >= 0:
-            ends = [(text.get_cursor(start + at, self._loro.Side.Middle).id, at) for at in (0, last)]
+            ends = [
+                (text.get_cursor(start + at, self._loro.Side.Middle).id, at) for at in (0, last)
+            ]
             origins = {(end.peer, end.counter - at) for end, at in ends}
             if len(origins) == 1 and origins <= copies:
                 yield start
