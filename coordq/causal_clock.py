@@ -107,6 +107,10 @@ class VectorClock(NamedTuple):
         return " ".join(f"{who}={time}" for who, time in sorted(self.times.items()))
 
 
+_UNKNOWN_PAST: Final = VectorClock({}, TIME_MAX)
+"""A message without a vector clock may come after any other."""
+
+
 class CausalClock(NamedTuple):
     """The position of a message in the causal order: its number, and its predecessors."""
 
@@ -216,12 +220,14 @@ class CausalContext:
     even with the same name, and so is a process before and after a fork. Use an object from
     threads, or from one event loop; its messages are published one after the other. A message whose
     publishing was interrupted, or got no reply, counts as published.
+    comparable: its messages carry a vector clock for `Message.compare`, with an entry for each
+    publisher that it knows of. False saves these bytes; the order of delivery is the same.
 
     It remembers the latest message of up to 64 channels and publishers, in up to 4 KiB, and drops
     the oldest first: the next message may then arrive before these. Raises InvalidName.
     """
 
-    def __init__(self, name: str = "publisher") -> None:
+    def __init__(self, name: str = "publisher", *, comparable: bool = True) -> None:
         if not isinstance(name, str) or _NAME.match(name) is None:
             raise InvalidName(
                 f"publisher name {str(name)[:60]!r} is not allowed: use 1 to {NAME_MAX} of "
@@ -239,7 +245,7 @@ class CausalContext:
         self._lock = Lock()
         self._after: dict[Stream, int] = {}  # the latest ones are last
         self._number = 0
-        self._vector = VectorClock({})
+        self._vector = VectorClock({}) if comparable else None
         self._start_as_new_publisher()
 
     def _start_as_new_publisher(self) -> None:
@@ -266,8 +272,8 @@ class CausalContext:
             for message in messages:
                 if message.clock is not None:
                     self._merge(message.channel, message.clock)
-                    if message.clock.vector is not None:
-                        self._vector = self._vector.merged(message.clock.vector)
+                    if self._vector is not None:
+                        self._vector = self._vector.merged(message.clock.vector or _UNKNOWN_PAST)
             self._trim()
         for message in messages:
             if message.clock is not None:
@@ -313,7 +319,8 @@ class CausalContext:
             clocks = []
             for number in range(first, self._number + 1):
                 after = others | (before if number == first else {own_stream: number - 1})
-                self._vector = self._vector.advanced(self.publisher)
+                if self._vector is not None:
+                    self._vector = self._vector.advanced(self.publisher)
                 clocks.append(CausalClock(self.publisher, number, after, self._vector))
             self._after = {**others, own_stream: self._number}
             self._trim()

@@ -113,3 +113,15 @@ def test_received_messages_are_compared_and_logged(
     assert f"{cy.publisher} saw in t: {got[1].clock}" in caplog.text
     with pytest.raises(InvalidMessage, match="not a message"):
         got[0].compare(delivery)  # type: ignore[arg-type]
+
+
+def test_a_chain_through_a_message_without_a_vector_is_unknown() -> None:
+    """Its ends are not concurrent. That message is as small as delivery in order allows."""
+    first = CausalContext().draw("a").clocks[0]
+    small, reader = CausalContext(comparable=False), CausalContext()
+    small.saw(ReceivedMessage("a", first))
+    between = small.draw("a").clocks[0]
+    reader.saw(ReceivedMessage("a", between))
+
+    assert (between.vector, between.after) == (None, {("a", first.publisher): 1})
+    assert first.compare(reader.draw("a").clocks[0]) == "unknown"
