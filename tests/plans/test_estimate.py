@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,15 @@ def test_a_forecast_uses_estimates_until_there_is_history(client: Client) -> Non
     timings = client.flows.progress(client.flows.run(flow).id).forecast.timings
 
     assert timings["build"].duration_ms < timings["test"].duration_ms == 600_000
+
+
+def test_an_estimate_does_not_hide_the_measured_speed(client: Client) -> None:
+    """Ten steps could run at once, but one slot takes them one after the other."""
+    flow = Flow("wide")
+    flow.map("build", over=list(range(10)), into="n", estimate=10)
+    progress = client.flows.progress(client.flows.run(flow).id)
+
+    assert (replace(progress, tasks_per_s=0.1).left_s or 0) >= 100
 
 
 @pytest.mark.parametrize("value", [-1, "soon", True, float("nan"), 1e12])

@@ -57,16 +57,16 @@ class FlowProgress(JSONFields):
     def left_s(self) -> float | None:
         """Seconds until the flow ends at its present speed; None if that is unknown.
 
-        While steps with an `estimate` are left, it is the length of the critical path.
+        While steps with an `estimate` are left, it is at least the length of the critical path.
         """
         forecast = self.forecast
         if self.flow.ended or forecast.waits_for:
             return None
+        by_speed = None if self.tasks_per_s is None else self.flow.left / self.tasks_per_s
         if forecast.finish_ms and any(one.estimate_ms and not one.ended for one in self.flow.steps):
-            return sum(forecast.timings[key].duration_ms for key in forecast.path) / 1000
-        if self.tasks_per_s is None:
-            return None
-        return self.flow.left / self.tasks_per_s
+            path_ms = sum(forecast.timings[key].duration_ms for key in forecast.path)
+            return max(path_ms / 1000, by_speed or 0)
+        return by_speed
 
     def to_json(self) -> dict[str, Any]:
         """As plain JSON. It has only the active tasks, and no edges."""
