@@ -13,10 +13,12 @@ do
   local IDLE_MS = 30000
   local stored = redis.pcall('HMGET', KEYS[1] .. 'claim-preference', ' ', worker)
   local head_start_ms, own = math.min(10000, tonumber(stored[1] or '') or 0), stored[2]
+  local idle, left = {}, {} -- one claim asks about the same agents and lists for each task that it takes
 
   local function is_idle(other, queue, list)
-    local idle = redis.call('MGET', KEYS[1] .. 'claim-idle:' .. other)[1] or ''
-    local queues, served = string.match(idle, '^([^\n]*)\n(.*)')
+    idle[other] = idle[other]
+      or { string.match(redis.call('MGET', KEYS[1] .. 'claim-idle:' .. other)[1] or '', '^([^\n]*)\n(.*)') }
+    local queues, served = idle[other][1], idle[other][2]
     if not (queues and string.find(queues, ' ' .. queue .. ' ', 1, true)) then return false end
     return serves(served, list) or string.find(served, ' * ', 1, true) and not string.find(list, '@', 1, true)
   end
@@ -30,6 +32,7 @@ do
 
   -- Whether the caller leaves the first task of a list to somebody else for now.
   function preference.leaves(queue, list)
+    if left[queue .. ' ' .. list] then return true end
     local _, stop = string.find(own or '', ' ' .. string.match(list, '^.?([^@~]*)') .. '=', 1, true)
     if not stop then return false end
     local rank = tonumber(redis.call('ZSCORE', KEYS[1] .. 'ready-index:' .. queue, list))
@@ -39,6 +42,7 @@ do
       if is_idle(other, queue, list) then
         preference.due = math.min(preference.due or math.huge, ready_ms + head_start_ms)
         pass_on(queue, list, ready_ms)
+        left[queue .. ' ' .. list] = true
         return true
       end
     end

@@ -133,15 +133,16 @@ local function serves(served, list)
     or string.sub(list, -1) == '~' and string.find(served, ' ' .. string.sub(list, 2, -2) .. ' ', 1, true)
 end
 
--- Returns the best list of a queue that the caller may take from, and how many others there are.
+-- Returns the best list of a queue that the caller may take from, and whether it serves another one.
 local function best_list(queue, served, preference)
-  local best, others = nil, 0
+  local best
   for _, list in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1)) do
-    if serves(served, list) and not (preference and preference.leaves(queue, list)) then
-      if best then others = others + 1 else best = list end
+    if serves(served, list) then
+      if best then return best, true end
+      if not (preference and preference.leaves(queue, list)) then best = list end
     end
   end
-  return best, others
+  return best, false
 end
 
 -- Adds a marker for each list that still has something for a caller like this one: the marker that woke the
@@ -173,11 +174,12 @@ local function choose_tasks(queues, served, want, claimant, next_due)
   local SCAN_MAX = 1000
   local reroute_key = KEYS[1] .. 'reroute:' .. (string.match(served, '^ #(%x+)') or '')
   -- one command asks for all that is rare
-  limits_exist = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses',
-    reroute_key, KEYS[1] .. 'claim-preference') > 0
-  if limits_exist and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return {}, 0, next_due end
-  local preference = limits_exist and redis.call('EXISTS', KEYS[1] .. 'claim-preference') == 1
+  local rare = redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 'limits', KEYS[1] .. 'pauses',
+    reroute_key, KEYS[1] .. 'claim-preference')
+  if rare > 0 and redis.call('EXISTS', KEYS[1] .. 'read-only') == 1 then return {}, 0, next_due end
+  local preference = rare > 0 and redis.call('EXISTS', KEYS[1] .. 'claim-preference') == 1
     and get_preference(string.match(claimant, '^[^/:]*'))
+  limits_exist = rare > (preference and 1 or 0)
   local tasks, seen, scanned = {}, {}, 0
   local rerouted, more_rerouted
   if limits_exist and redis.call('EXISTS', reroute_key) == 1 then
@@ -190,10 +192,10 @@ local function choose_tasks(queues, served, want, claimant, next_due)
     while #tasks < want and scanned < SCAN_MAX and not get_queue_settings(name).paused do
       local list, others = best_list(name, served, preference)
       if not list then break end
-      local amount = others > 0 and math.min(want - #tasks, 8) or want - #tasks
+      local amount = others and math.min(want - #tasks, 8) or want - #tasks
       local found = take_tasks(name, list, amount, tasks, seen)
       scanned = scanned + math.max(1, found)
-      if others == 0 and found < amount then break end
+      if not others and found < amount then break end
     end
   end
   if fairness_module then fairness_module.return_unused_turns() end
