@@ -88,6 +88,11 @@ def claim_idle(root: str, worker: str) -> str:
     return f"{root}claim-idle:{worker}"
 
 
+def expired_lease_seen(root: str) -> str:
+    """The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."""
+    return f"{root}expired-lease-seen"
+
+
 def claim_passed(root: str, name: str) -> str:
     """That a worker has left a task to others and woken them: STRING for 20 s, on each shard."""
     return f"{root}claim-passed:{name}"

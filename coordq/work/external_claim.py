@@ -50,6 +50,16 @@ def list_ready_routes(shard: int, queues: Sequence[str]) -> Call[ReadyRoutes]:
     return Call("work/list_ready_routes", shard, tuple(queues), read)
 
 
+def list_external_claims(shard: int, cursor: int) -> Call[tuple[int, dict[bytes, str]]]:
+    """Read the next cursor, 0 at the end, and by claim the agents outside workers that hold one."""
+
+    def read(reply: Any) -> tuple[int, dict[bytes, str]]:
+        pairs = zip(reply[1][::2], reply[1][1::2], strict=True)
+        return int(reply[0]), {key: name.decode(errors="replace") for key, name in pairs}
+
+    return Call("work/list_external_claims", shard, (cursor,), read)
+
+
 def renew_claim(key: str, lease_ms: int, *, with_args: bool = False) -> Call[ClaimStatus | None]:
     """Renew a lease. The reply is None when the claim is lost; it raises UnrecognizedData."""
     task_id = key.partition("|")[0]

@@ -13,7 +13,7 @@ Returns  {now_ms, revision, all, {name, record, ...}, {name, text, ...}, {name, 
          the next three are the HASHes stand-ins, external-agents and offline-agents, the latter two false when
                    nothing changed and `live` is 0
          info      of each known worker, as in work/heartbeat; false unless asked for
-         totals    see fleet/add_agent_totals; false when `live` is 0
+         totals    of registered agents, see fleet/add_agent_totals; false when `live` is 0
 ]]
 --- @include lib/clock
 local since, moved_key = tonumber(ARGV[1]), KEYS[1] .. 'agents:moved'
@@ -41,7 +41,18 @@ if ARGV[2] == '1' then
     infos[#infos + 1] = redis.call('MGET', KEYS[1] .. 'worker:' .. worker)[1] or nil
   end
 end
+local totals = ARGV[2] == '1' and {}
+local registered = totals and redis.call('HKEYS', KEYS[1] .. 'agents') or {}
+for first = 1, #registered, 1000 do
+  local last = math.min(first + 999, #registered)
+  for i, text in ipairs(redis.call('HMGET', KEYS[1] .. 'agent-totals', unpack(registered, first, last))) do
+    if text then
+      totals[#totals + 1] = registered[first + i - 1]
+      totals[#totals + 1] = text
+    end
+  end
+end
 return {
   now, string.format('%.0f', revision), all and 1 or 0, records, redis.call('HGETALL', KEYS[1] .. 'stand-ins'),
-  external, offline, infos, ARGV[2] == '1' and redis.call('HGETALL', KEYS[1] .. 'agent-totals'),
+  external, offline, infos, totals,
 }

@@ -7,17 +7,34 @@ ARGV[1...]         queues, at most 100
 
 Returns  {{{list, ...}, ...}, expired, due, outbox, preference}
          list      for each queue its ready lists, the most urgent first, as work/claim reads them
-         expired   1: a lease has expired, call work/reclaim_expired | 0
+         expired   1: a lease has expired, call work/reclaim_expired for 100 | 0
          due       1: something is due, call work/promote_due | 0
          outbox    1: there are entries for other shards | 0
          preference  1: better agents are preferred, so say when you are idle, see lib/claim_preference | 0
+
+After an outage of Redis all leases have expired, and a claimant may be back before the heartbeat that starts the
+grace period. So the lease of a worker counts as expired only 10 s after a claimant first saw it so. STRING
+expired-lease-seen holds the end of that lease, and its TTL tells since when.
 ]]
 --- @include lib/clock
-local function has_passed(key)
-  return #redis.call('ZRANGEBYSCORE', KEYS[1] .. key, '-inf', now, 'LIMIT', 0, 1)
+--- @include lib/claim_holder
+local function may_reclaim()
+  local GRACE_MS, KEEP_MS, key = 10000, 7 * 86400000, KEYS[1] .. 'expired-lease-seen'
+  local expired = redis.call('ZRANGEBYSCORE', KEYS[1] .. 'lease', '-inf', now, 'WITHSCORES', 'LIMIT', 0, 100)
+  for i = 1, #expired, 2 do
+    local _, is_worker = holder_of(expired[i])
+    if is_worker then
+      if redis.call('MGET', key)[1] == expired[i + 1] then return KEEP_MS - redis.call('PTTL', key) >= GRACE_MS end
+      redis.call('PERSIST', KEYS[1] .. 'lease') -- first, as Redis allows it at maxmemory
+      redis.call('SET', key, expired[i + 1], 'PX', KEEP_MS)
+      return false
+    end
+  end
+  return #expired > 0
 end
 
+local due = #redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, 1)
 local lists = {}
 for i, queue in ipairs(ARGV) do lists[i] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1) end
-return { lists, has_passed('lease'), has_passed('due'), redis.call('EXISTS', KEYS[1] .. 'outboxes'),
+return { lists, may_reclaim() and 1 or 0, due, redis.call('EXISTS', KEYS[1] .. 'outboxes'),
   redis.call('EXISTS', KEYS[1] .. 'claim-preference') }

@@ -10,13 +10,16 @@ ARGV[3]  with_args 1: the record has its arguments | 0: it has {} instead
 Returns  {verdict, record, worker, ran_ms}
          verdict   held | cancelled, deadline, timeout: held, but the run must stop |
                    ended: this claim has stored an outcome, nothing was changed
-         {"stale"} the claim is no longer held: nothing was changed
+         {"stale"} the claim is no longer held, or a worker holds it: nothing was changed
 ]]
 --- @include lib/clock
 --- @include lib/record
+--- @include lib/claim_holder
 local id = string.sub(ARGV[1], 1, 22)
 local task = load_record(id)
 if not task or task.fence ~= string.sub(ARGV[1], 24) then return { 'stale' } end
+local _, is_worker = holder_of(ARGV[1])
+if is_worker then return { 'stale' } end
 local verdict, ran_ms = 'ended', math.max(0, now - tonumber(task.since))
 if task.state == 'r' then
   if not redis.call('ZSCORE', KEYS[1] .. 'lease', ARGV[1]) then return { 'stale' } end

@@ -30,6 +30,7 @@ from coordq.errors import (
     FlowEnded,
     InvalidName,
     InvalidOption,
+    QueueFull,
     RedisFull,
     RedisUnreachable,
     StaleClaim,
@@ -63,6 +64,10 @@ NAMES_MAX: Final = 100
 """Of queues, task names and capabilities; also of the routes of a queue in one claim."""
 IDLE_MS: Final = 5000
 """For so long after it has asked for a task, a claimant may be preferred to others."""
+RECLAIM_MAX: Final = 100
+"""As many expired leases as work/list_ready_routes looks at."""
+FULL_DELAY_MS: Final = 1000
+"""A built-in step that found no room is tried again after so long."""
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 100
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
@@ -87,14 +92,21 @@ class Claimant:
     role: str
     capabilities: tuple[str, ...]
     names: tuple[str, ...]
-    """Of tasks; none: all."""
+    """Of tasks; none: any."""
     queues: tuple[str, ...]
     lease_ms: int
 
+    @property
+    def takes_any(self) -> bool:
+        """Whether it has said nothing about its tasks, and so takes all that require nothing."""
+        return not (self.names or self.role or self.capabilities)
+
     def serves(self, route: str) -> bool:
         """Whether it takes tasks of a route."""
-        name = route.partition("@")[0]
-        names = FLOW_STEPS if name.startswith(RESERVED) else self.names or (name,)
+        name, _, requirement = route.partition("@")
+        names = FLOW_STEPS if name.startswith(RESERVED) else self.names
+        if not names and (requirement or self.takes_any):
+            names = (name,)
         return can_serve(route, names, self.role, self.capabilities)
 
 
@@ -178,7 +190,7 @@ def servable(
         yield from _report_idle(namespace, shard, claimant)
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
         if ready.has_expired_leases:
-            yield reclaim_expired(shard)
+            yield reclaim_expired(shard, limit=RECLAIM_MAX)
         if ready.has_due:
             yield promote_due(shard)
         if shards > 1:
@@ -196,7 +208,8 @@ def _report_idle(namespace: str, shard: int, claimant: Claimant) -> Operation[No
     """Says which tasks worse agents should leave to this one; see lua/lib/claim_preference.lua."""
     root = keys.root(namespace, shard)
     known = yield RedisCommand(shard, ("SRANDMEMBER", keys.routes(root), MARKERS_MAX))
-    routes = (*(claimant.names or "*"), *filter(claimant.serves, map(read_route, known)))
+    names = ("*",) if claimant.takes_any else claimant.names
+    routes = (*names, *filter(claimant.serves, map(read_route, known)))
     text = f" {' '.join(claimant.queues)} \n{join_routes(routes)}"
     with suppress(RedisFull):
         key = agent_keys.claim_idle(root, claimant.name)
@@ -218,15 +231,19 @@ def _grant(shard: int, claimant: Claimant, routes: Collection[str]) -> Operation
 
 def _prepare(namespace: str, granted: Claim) -> Operation[Claim | None]:
     """Returns the claim with its inputs; ends built-in steps and tasks that nobody could run."""
+    delay_ms = 0
     try:
         ready = yield from with_inputs(namespace, granted)
         if ready.name not in FLOW_STEPS:
             return ready
         kind, body = "succeeded", dump_result(ready, (yield from _run_flow_step(ready)))
+    except (RedisFull, QueueFull):
+        kind, body, delay_ms = "snooze", b"", FULL_DELAY_MS
     except _FINAL_ERRORS as error:
         reason = error.code if isinstance(error, CoordqError) else UnrecognizedData.code
         kind, body = "failed", error_body(error, reason)
-    yield finish(shard_of(granted.id), [TaskOutcome(kind, granted.id, granted.fence, body)])
+    outcome = TaskOutcome(kind, granted.id, granted.fence, body, delay_ms)
+    yield finish(shard_of(granted.id), [outcome])
     return None
 
 

@@ -205,7 +205,7 @@ class AgentsAPI(APIBase):
         They outlive workers, which add to them once per heartbeat, and include the runs of agents
         outside workers. While a supervisor leads, there are also rates of the last minute.
         """
-        return self._run(fleet.agent_stats(self._namespace))
+        return self._run(fleet.agent_stats(self._namespace, self._shards))
 
     def set_stand_in(self, name: str, stand_in: str | None, *, by: str = "operator") -> None:
         """Lets `stand_in` act for an agent until that is online again. None ends it.

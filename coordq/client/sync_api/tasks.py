@@ -348,7 +348,8 @@ class TasksAPI(APIBase):
         Without `task_id` it returns the most urgent task that fits, or None if none may start.
         claimant: the name of the agent, by which its statistics are kept.
         role, capabilities: what the agent has. A task fits if it requires nothing else.
-        names: only tasks of these names. Default: any, also those that workers have handlers for.
+        names: only tasks of these names. Without them, an agent with a role or capabilities takes
+        only tasks that require some of these; one with neither takes any task of its queues.
         queues: the first ones are preferred. Default: the queue "default".
         lease: seconds without a beat after which the task is back, from 0.1 to 12 hours.
         wait: seconds to wait for a task. None: without limit.

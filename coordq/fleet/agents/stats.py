@@ -41,7 +41,7 @@ class AgentStats(JSONFields):
     workers: int
     """How many workers have it."""
     running: int
-    """Tasks that its workers run now."""
+    """Tasks that it runs now."""
     succeeded: int
     """Successful runs."""
     failed: int
@@ -82,8 +82,12 @@ def summarize(
     infos: Iterable[Mapping[str, Any]],
     rates: Mapping[str, Any] | None = None,
     stored: Mapping[str, AgentTotals] | None = None,
+    claimants: Iterable[str] = (),
 ) -> tuple[AgentStats, ...]:
-    """The statistics of all agents, by name. rates: what the leader's aggregator measured."""
+    """The statistics of all agents, by name. rates: what the leader's aggregator measured.
+
+    claimants: the holder of each claim outside workers.
+    """
     sums: dict[str, _Totals] = {}
     for info in infos:
         agent_roles, agent_counts = roles(info), counts(info)
@@ -96,6 +100,8 @@ def summarize(
     for name, done in (stored or {}).items():
         live = sums.setdefault(name, _Totals()).counts
         live |= most_runs(done, AgentTotals(*(live[one] for one in done._fields)))._asdict()
+    for name in claimants:
+        sums.setdefault(name, _Totals()).counts["running"] += 1
     measured = (rates or {}).get("agents")
     rates_by_agent = measured if isinstance(measured, dict) else {}
     return tuple(_summary(name, sums[name], rates_by_agent.get(name)) for name in sorted(sums))

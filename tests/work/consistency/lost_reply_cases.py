@@ -388,6 +388,18 @@ def list_ready_routes(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 
 @case
+def list_external_claims(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    shard.enqueue()
+    (held,) = shard.claim(1).claims
+
+    def check(page: Any) -> None:
+        assert list(page[1]) == [held.key.encode()]
+
+    return external_claim.list_external_claims(0, 0), check
+
+
+@case
 def renew_claim(shard: ShardClient) -> tuple[Call[Any], Check]:
     """The claim is still held."""
     shard.enqueue()

@@ -38,6 +38,8 @@ def claim_command(
     Takes the next task that needs no other role or capabilities; with NAMEs, only one of these
     names. Prints the token for `coordq beat` and `coordq finish`; with --json also id, name, args,
     attempt and fence. The exit code is 3 when there is no such task.
+
+    With --role or --capability, a task that requires nothing is taken only by its NAME.
     """
     task = cli.client.tasks.claim(capabilities=capability, queues=queue, **options)
     if task is None:
