@@ -8,7 +8,8 @@ KEYS[1]  root        prefix of every key of the shard
 ARGV[1]  nonce       of this call; '' counts no use, and writes nothing
 ARGV[2]  limit       how many to confirm
 ARGV[3]  superseded  1 confirms superseded entries too, else 0
-ARGV[4...]           id, version and tier of each result, best first; at most 100
+ARGV[4]  tiers       in which they must be now, with spaces between them
+ARGV[5...]           id, version and tier of each result, best first; at most 100
 
 Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has lost
 ]]
@@ -17,11 +18,12 @@ Returns  {{id, state}, ...}; the state is '' for a cold entry that Redis has los
 local nonce, limit, rows = ARGV[1], tonumber(ARGV[2]), {}
 local counts = nonce ~= '' and not memory.earlier_result(nonce)
 if counts then memory.keep_result(nonce, 0) end
-for at = 4, #ARGV, 3 do
+for at = 5, #ARGV, 3 do
   if #rows == limit then break end
   local id = ARGV[at]
   local state = memory.live(id)
-  if tonumber(ARGV[at + 1]) > memory.forgotten(id) then
+  local is_wanted = string.find(ARGV[4], state and state.tier or 'cold', 1, true)
+  if is_wanted and tonumber(ARGV[at + 1]) > memory.forgotten(id) then
     if state and (state.superseded_by == '' or ARGV[3] == '1') then
       if counts then
         state.uses, state.used_ms = state.uses + 1, now

@@ -336,6 +336,7 @@ def test_while_the_store_is_down_nothing_is_lost(tiers: Tiers) -> None:
         *("mysql://a:hunter2@h/db", "memory.db", "sqlite://relative", "sqlite:", "Redis", " "),
         *("redis://:hunter2@h", "password=hunter2", "postgres://a:hunter2@h/db?nonsense=1"),
         *("postgres://a:hunter2%zz@h", "postgres://a:x@hunter2@h", "postgres://a:hunter2/x@h/db"),
+        *("postgres://a:hunter2/db", "postgres://127.0.0.1:1/db&password=hunter2"),
     ],
     indirect=True,
 )
@@ -479,3 +480,47 @@ def test_the_benchmarks_run(redis_url: str) -> None:
     assert len(benchmark.adds(redis_url, (5, 20), count=5)) == 6
     assert len(benchmark.searches(redis_url, hot=3, warm=3, cold=9, count=2)) == 9
     assert set(benchmark.duplicates(redis_url, processes=1, facts=20).values()) == {0}
+
+
+def test_rows_that_are_out_of_date_do_not_shorten_a_search(tiers: Tiers) -> None:
+    """The best rows belong to entries that are warm again. Those count no use either."""
+    memory, texts = tiers.memory, [f"port {n}" for n in range(40)]
+    wanted = memory.add("port of the old mail server")
+    list(map(memory.add, texts))
+    tiers.maintain(warm=0)
+    list(map(memory.add, texts))
+
+    assert [one.id for one in memory.search("port", limit=2, tiers=["cold"])] == [wanted.id]
+    assert sum(one.uses for one in memory.search(limit=50, count_use=False)) == 1
+
+
+def test_adding_a_merged_entry_counts_for_the_one_that_was_kept(tiers: Tiers) -> None:
+    """Else a search by the tag that was just given would find nothing."""
+    kept, _ = tiers.memory.add("the twin"), tiers.memory.add("twin")
+    tiers.maintain()
+    tiers.memory.add("twin", importance=0.9, tags=["late"])
+    found = tiers.memory.search(tags=["late"], min_importance=0.9)
+
+    assert [(one.id, one.count) for one in found] == [(kept.id, 3)]
+
+
+@pytest.mark.parametrize("store", ["sqlite", "postgres"], indirect=True)
+def test_an_emptied_redis_brings_nothing_back(tiers: Tiers, redis_url: str, namespace: str) -> None:
+    """The store learns at once what is gone, and the leader restores before anybody adds."""
+    memory = tiers.memory
+    _, twin, old, _ = map(memory.add, ("the twin", "twin", "port 80", "stays"))
+    tiers.maintain(warm=0)
+    memory.forget(twin.id)
+    memory.supersede(old.id, "port 443")
+    tiers.engine.execute(0, "DEL", *tiers.redis("KEYS", "*"))
+    assert tiers.found() == {"stays": "cold"}
+
+    async def lead() -> None:
+        async with coordq.connect_async(redis_url, namespace=namespace) as client:
+            janitor = MemoryJanitor()
+            await janitor.run_once(LeadershipTerm(client.engine, name="leader", epoch=7))
+            await janitor.stop()
+
+    asyncio.run(lead())
+    assert not memory.add("port 80").created
+    assert tiers.found() == {"stays": "cold"}

@@ -125,12 +125,19 @@ class ColdTier:
             raise calls.not_found(entry_id)
         return valid[0]
 
-    def forget(self, entry_id: str, version: int) -> Operation[None]:
-        """Deletes the row of a forgotten entry. If that fails, its tombstone hides it."""
+    def forget(self, entry_id: str) -> Operation[None]:
+        """Deletes the rows of a forgotten entry and of those that were merged with it.
+
+        Their tombstones have the same version. If the store fails, these hide the rows.
+        """
         try:
             store, _ = yield from self.open()
-            if store is not None:
-                yield from self.blocking(store.forget, {entry_id: version})
+            version = store and (
+                yield self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
+            )
+            if store is not None and version:
+                together = yield from self._tombstones(version, version)
+                yield from self.blocking(store.forget, {one.id: one.version for one in together})
             yield from self.purge()
         except STORE_ERRORS as error:
             _log.warning("memory entry %s is forgotten; its row goes later: %s", entry_id, error)
@@ -138,18 +145,21 @@ class ColdTier:
     def purge(self) -> Operation[int]:
         """Hands some old tombstones over from Redis to the store. Returns how many."""
         store, status = yield from self.open()
-        old = ("-inf", (status.now_ms - TOMBSTONE_MS) * 1000, "WITHSCORES", "LIMIT", 0, BATCH)
-        reply = yield self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *old)
-        tombstones = read_each(
-            "memory tombstone",
-            lambda entry_id, score: MemoryEntry(entry_id.decode(), "", version=int(float(score))),
-            zip(reply[::2], reply[1::2], strict=True),
-        )
+        tombstones = yield from self._tombstones("-inf", (status.now_ms - TOMBSTONE_MS) * 1000)
         if not tombstones:
             return 0
         if store is not None:
             yield from self.blocking(store.forget, {one.id: one.version for one in tombstones})
         return int((yield tier_calls.move(self.epoch, status.identity, "purge", tombstones)))
+
+    def _tombstones(self, lowest: Argument, highest: Argument) -> Operation[list[MemoryEntry]]:
+        span = (lowest, highest, "WITHSCORES", "LIMIT", 0, BATCH)
+        reply = yield self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *span)
+        return read_each(
+            "memory tombstone",
+            lambda entry_id, score: MemoryEntry(entry_id.decode(), "", version=int(float(score))),
+            zip(reply[::2], reply[1::2], strict=True),
+        )
 
     def embed_some(self, embedder: MemoryEmbedder) -> Operation[set[str]]:
         """Embeds rows that have no vector of a loaded embedder for a second; returns their ids."""

@@ -18,6 +18,8 @@ from coordq.stored_data import read_each
 LIMIT_MAX: Final = 1000
 EXTRA_CANDIDATES: Final = 30
 """So many more than the limit are taken from each store, by words and by meaning."""
+CANDIDATES_MAX: Final = 10_000
+"""The most from each store, when the best ones turn out to be no longer valid."""
 
 
 @dataclass(slots=True)
@@ -34,31 +36,47 @@ class MemorySearch:
     min_similarity: float = 0.0
     by_words: list[ScoredRows] = field(default_factory=list)
     by_meaning: list[tuple[MemoryRow, float]] = field(default_factory=list)
+    found: list[MemoryEntry] = field(default_factory=list)
+    """The results so far, best first."""
+    _extra: int = EXTRA_CANDIDATES
+    _has_more: bool = False
+    _checked: set[str] = field(default_factory=set)
 
     def collect(self, stores: Iterable[MemoryStoreProtocol]) -> None:
         """Adds the candidates of some stores. It blocks."""
-        amount = self.limit + EXTRA_CANDIDATES
+        amount = self.limit + self._extra
         for store in stores:
             self.by_words.append(store.match(with_compounds(self.text), self.where, amount))
+            self._has_more |= len(self.by_words[-1]) == amount
             if self.vector:
                 nearest = store.nearest(self.vector, self.embedder, self.where, amount)
-                self.by_meaning += [hit for hit in nearest if hit[1] >= self.min_similarity]
+                similar = [hit for hit in nearest if hit[1] >= self.min_similarity]
+                self.by_meaning += similar
+                self._has_more |= len(similar) == amount
 
-    def results(self) -> Operation[list[MemoryEntry]]:
-        """Returns the best candidates that are not forgotten, superseded or expired."""
-        found: list[MemoryEntry] = []
+    def confirm(self) -> Operation[bool]:
+        """Adds the best candidates that are not forgotten, superseded or expired to `found`.
+
+        Returns whether the search is complete. If not, the next `collect` takes more candidates.
+        """
         ranked = rank(self.text, self.by_words, self.by_meaning)
-        for rows in chunks(ranked, min(self.limit + 5, calls.PAGE)):
+        ranked = [row for row in ranked if row.id not in self._checked]
+        for rows in chunks(ranked, min(self.limit + self._extra // 6, calls.PAGE)):
             entries = read_each("memory entry", _entry_of, ((row.id, row) for row in rows))
-            missing = self.limit - len(found)
+            missing = self.limit - len(self.found)
             try:
-                found += yield calls.use(entries, missing, count=self.count_use)
+                valid = yield calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
             except (RedisFull, ReadOnly):
-                found += yield calls.use(entries, missing, count=False)
-            found = [entry for entry in found if entry.tier in self.tiers]
-            if len(found) == self.limit:
-                break
-        return found
+                valid = yield calls.use(entries, missing, count=False, tiers=self.tiers)
+            self.found += valid
+            if len(self.found) == self.limit:
+                return True
+        if not self._has_more or self.limit + self._extra == CANDIDATES_MAX:
+            return True
+        self._checked.update(row.id for row in ranked)
+        self._extra = min(8 * self._extra, CANDIDATES_MAX - self.limit)
+        self.by_words, self.by_meaning, self._has_more = [], [], False
+        return False
 
 
 def _entry_of(_id: str, row: MemoryRow) -> MemoryEntry:

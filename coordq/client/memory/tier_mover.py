@@ -72,6 +72,21 @@ class TierMover:
         except CoordqError as error:
             _log.warning("warm memory entries cannot become cold: %s", error)
 
+    def update_row(self, entry_id: str) -> Operation[None]:
+        """Copies the state of an entry to its row, if it has one. Errors are logged."""
+        cold = self._cold
+        try:
+            store, _ = yield from cold.open()
+            if store is None or not (yield from cold.blocking(store.get, [entry_id])):
+                return
+            state = yield cold.command("HGET", memory_keys.memory_known, entry_id)
+            known = [(entry_id.encode(), state)] if state else []
+            entries = read_each("memory entry", tier_calls.without_text, known)
+            lasting = [one for one in entries if one.tier != "hot"]
+            yield from cold.blocking(_copy, store, (yield from self._with_texts(store, lasting)))
+        except CoordqError as error:
+            _log.warning("the row of memory entry %s is left to the leader: %s", entry_id, error)
+
     def restore(self) -> Operation[bool]:
         """Makes a page of rows known to a Redis that is new to the store; true if more follow."""
         cold = self._cold

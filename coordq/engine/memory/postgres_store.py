@@ -256,7 +256,9 @@ def _options(url: str) -> dict[str, Any]:
         options: dict[str, Any] = {**_DEFAULTS, **conninfo_to_dict(url)}
     except (psycopg.Error, ValueError):
         options = {}
-    if not options or any("@" in options.get(part, "") for part in ("host", "port", "dbname")):
+    host, port, name, user = (options.get(part, "") for part in ("host", "port", "dbname", "user"))
+    misplaced = "@" in host + name or "password=" in (host + name + user).lower()
+    if not options or misplaced or not re.fullmatch(r"[\d,]*", port):
         raise InvalidSetting(
             "COORDQ_MEMORY_STORE is not a valid URL of Postgres. Write "
             "postgres://user:password@host:port/database, with the password percent-encoded.",

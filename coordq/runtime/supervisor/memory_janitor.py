@@ -28,7 +28,7 @@ PAGE_PAUSE_S: Final = 0.05
 
 
 class MemoryJanitor(LeaderService):
-    """Imports and opens nothing until the fleet has a memory entry."""
+    """Imports and opens nothing until the fleet has a memory entry, or names a cold store."""
 
     name: ClassVar[str] = "memory-janitor"
 
@@ -52,7 +52,8 @@ class MemoryJanitor(LeaderService):
         """Do a page of each duty."""
         root = keys.root(term.engine.namespace, 0)
         used = (memory_keys.memory_known(root), memory_keys.memory_forgotten(root))
-        if not await term.engine.execute(0, "EXISTS", *used):
+        is_used = await term.engine.execute(0, "EXISTS", *used)
+        if not is_used and not settings.get("MEMORY_STORE"):
             return UNUSED_S
         from coordq.client.memory.cold_tier import ColdTier
         from coordq.client.memory.tier_mover import TierMover
@@ -63,6 +64,8 @@ class MemoryJanitor(LeaderService):
             self._tiers = cold, TierMover(cold, self.counts)
         cold, mover = self._tiers
         cold.epoch, run = str(term.epoch), partial(run_operation_async, term.engine)
+        if not is_used:  # Redis may have lost all, and the store not
+            return PAGE_PAUSE_S if await run(mover.restore()) else UNUSED_S
         expired = await term.run(calls.expire())
         purged = await run(cold.purge())
         is_full = (await term.run(tier_calls.tier_status())).warm > 1.02 * cold.limits.warm

@@ -171,7 +171,12 @@ def expire() -> Call[int]:
 
 
 def use(
-    entries: Sequence[MemoryEntry], limit: int, *, count: bool, superseded: bool = False
+    entries: Sequence[MemoryEntry],
+    limit: int,
+    *,
+    count: bool,
+    superseded: bool = False,
+    tiers: Sequence[str] = validation.TIERS,
 ) -> Call[list[MemoryEntry]]:
     """Returns the first `limit` of up to PAGE entries that are still valid, as they are now."""
     by_id = {entry.id.encode(): entry for entry in entries}
@@ -180,7 +185,13 @@ def use(
         return replace(by_id[entry_id], **read_state(state)) if state else by_id[entry_id]
 
     listed = [value for one in entries for value in (one.id, str(one.version), one.tier)]
-    args: tuple[str | int, ...] = (new_id() if count else "", limit, int(superseded), *listed)
+    args: tuple[str | int, ...] = (
+        new_id() if count else "",
+        limit,
+        int(superseded),
+        " ".join(tiers),
+        *listed,
+    )
     return Call("memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows))
 
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Self
 
 from coordq.client.async_api.concurrency import per_loop, run_in_thread
@@ -21,7 +22,14 @@ from coordq.client.memory.search import LIMIT_MAX, MemorySearch
 from coordq.client.memory.tier_mover import TierMover
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.memory.rows import RowFilter
-from coordq.errors import InvalidMemoryEntry, InvalidOption, MemoryFull, ReadOnly, RedisFull
+from coordq.errors import (
+    InvalidMemoryEntry,
+    InvalidOption,
+    MemoryFull,
+    NotReplicated,
+    ReadOnly,
+    RedisFull,
+)
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.similarity.embedder import Embedding
@@ -150,9 +158,13 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         """
         sentinel = self._engine.address.kind == "sentinel"
         forgetting = operations.forget(validation.check_id(entry_id), needs_replica=sentinel)
-        found, version = await self._run(forgetting)
+        try:
+            found, version = await self._run(forgetting)
+        except NotReplicated:
+            await self._run(self._cold.forget(entry_id))
+            raise
         if version:
-            await self._run(self._cold.forget(entry_id, version))
+            await self._run(self._cold.forget(entry_id))
         return found
 
     async def supersede(
@@ -192,7 +204,9 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
                 "space, or forget it and add it again.",
                 field="content",
             )
-        return await self._store(entry, ttl, old.id)
+        added = await self._store(entry, ttl, old.id)
+        await self._run(self._mover.update_row(old.id))
+        return added
 
     async def search(
         self,
@@ -233,11 +247,13 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
             with suppress(RedisFull, ReadOnly):
                 await self._embed_some()
-        async with self._index.get().current() as index:
-            await run_in_thread(lambda: search.collect(index.stores_of(search.tiers)))
-        if "cold" in search.tiers:
-            await self._run(self._cold.collect(search))
-        return await self._run(search.results())
+        while True:
+            async with self._index.get().current() as index:
+                await run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
+            if "cold" in search.tiers:
+                await self._run(self._cold.collect(search))
+            if await self._run(search.confirm()):
+                return search.found
 
     async def embed(self) -> int:
         """Gives all entries a vector of this embedder. Returns how many had none.

@@ -11,6 +11,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final, Self
 
 from coordq.client.memory import operations
@@ -23,7 +24,14 @@ from coordq.client.sync_api.state.memory_at_work import MemoryAtWork
 from coordq.client.sync_api.state.memory_index import MemoryIndex
 from coordq.engine.memory.rows import RowFilter
 from coordq.engine.sync_engine import Engine
-from coordq.errors import InvalidMemoryEntry, InvalidOption, MemoryFull, ReadOnly, RedisFull
+from coordq.errors import (
+    InvalidMemoryEntry,
+    InvalidOption,
+    MemoryFull,
+    NotReplicated,
+    ReadOnly,
+    RedisFull,
+)
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.similarity.embedder import Embedding
@@ -152,9 +160,13 @@ class MemoryAPI(MemoryAtWork):
         """
         sentinel = self._engine.address.kind == "sentinel"
         forgetting = operations.forget(validation.check_id(entry_id), needs_replica=sentinel)
-        found, version = self._run(forgetting)
+        try:
+            found, version = self._run(forgetting)
+        except NotReplicated:
+            self._run(self._cold.forget(entry_id))
+            raise
         if version:
-            self._run(self._cold.forget(entry_id, version))
+            self._run(self._cold.forget(entry_id))
         return found
 
     def supersede(
@@ -194,7 +206,9 @@ class MemoryAPI(MemoryAtWork):
                 "space, or forget it and add it again.",
                 field="content",
             )
-        return self._store(entry, ttl, old.id)
+        added = self._store(entry, ttl, old.id)
+        self._run(self._mover.update_row(old.id))
+        return added
 
     def search(
         self,
@@ -235,11 +249,13 @@ class MemoryAPI(MemoryAtWork):
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
             with suppress(RedisFull, ReadOnly):
                 self._embed_some()
-        with self._index.get().current() as index:
-            run_in_thread(lambda: search.collect(index.stores_of(search.tiers)))
-        if "cold" in search.tiers:
-            self._run(self._cold.collect(search))
-        return self._run(search.results())
+        while True:
+            with self._index.get().current() as index:
+                run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
+            if "cold" in search.tiers:
+                self._run(self._cold.collect(search))
+            if self._run(search.confirm()):
+                return search.found
 
     def embed(self) -> int:
         """Gives all entries a vector of this embedder. Returns how many had none.
