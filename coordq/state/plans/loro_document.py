@@ -158,7 +158,7 @@ class LoroDocument:
     @_converted_errors()
     def parents(self) -> dict[tuple[int, int], list[tuple[int, int]]]:
         """By peer and counter, the operations of other peers that an operation follows directly."""
-        log = read_json(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
+        log = json.loads(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
         found = {}
         for change in log["changes"]:
             ids = (one.split("@") for one in (change["id"], *change["deps"]))
