@@ -63,7 +63,7 @@ def rank(text: str, by_words: Sequence[ScoredRows], by_meaning: ScoredRows) -> l
 def _word_scores(terms: Sequence[str], stores: Sequence[ScoredRows]) -> dict[str, float]:
     """Adds the store's own score to that by trigrams, scaled so that the best of both are equal."""
     by_trigrams = _trigram_scores(terms, {row.id: row for row, _ in chain(*stores)})
-    scores = {}
+    scores: dict[str, float] = {}
     for matches in filter(None, stores):
         best = max(score for _, score in matches) or 1.0
         scale = max(by_trigrams[row.id] for row, _ in matches)
