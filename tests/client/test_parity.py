@@ -81,8 +81,11 @@ def test_both_have_the_same_properties_and_protocols(sync: type, asynchronous: t
     # The async waiter has one mailbox, as a plain attribute; the sync one has one per thread.
     per_thread = {"mailbox"} if sync.__name__ == "CompletionWaiter" else set()
     assert properties(sync) - per_thread == properties(asynchronous)
+    # Both inherit one method where it does no I/O, as for the items of a plan.
     for name in ("enter", "exit", "iter", "next"):
-        assert hasattr(sync, f"__{name}__") == hasattr(asynchronous, f"__a{name}__"), name
+        method = getattr(sync, f"__{name}__", None)
+        if method is None or method is not getattr(asynchronous, f"__{name}__", None):
+            assert (method is not None) == hasattr(asynchronous, f"__a{name}__"), name
 
 
 @every_pair
