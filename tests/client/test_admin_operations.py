@@ -153,10 +153,10 @@ def test_purging_an_unknown_queue_is_an_error(client: Client) -> None:
 def test_claiming_a_changed_task_is_a_conflict(client: Client) -> None:
     """The second claimant gets the task's current state and version."""
     seen = client.tasks.enqueue("job").get()
-    client.tasks.claim(seen.id, expected_version=seen.version, claimant="first")
+    client.tasks.claim(seen.id, expected_version=seen.version, me="first")
 
     with pytest.raises(Conflict) as caught:
-        client.tasks.claim(seen.id, expected_version=seen.version, claimant="second")
+        client.tasks.claim(seen.id, expected_version=seen.version, me="second")
     assert (caught.value.state, caught.value.version) == ("running", 2)
 
 
@@ -170,7 +170,7 @@ async def test_the_async_client_has_the_same_operations(client: Client, url: str
         assert (await queues.pause("default")).paused
         assert not (await queues.resume("default")).paused
         seen = await tasks.get(dead)
-        held = await tasks.claim(dead, expected_version=seen.version, claimant="me")
+        held = await tasks.claim(dead, expected_version=seen.version, me="me")
         assert (await tasks.cancel(held.id)).requested
         assert await queues.purge("default") == 0
         assert [queue.name for queue in await queues.list()] == ["default"]

@@ -25,7 +25,7 @@ def test_damage_on_each_shard_is_repaired(real_engine_url: str, namespace: str) 
     with connect(real_engine_url, namespace=namespace) as client:
         client.tasks.enqueue_many([("echo", {"n": n}) for n in range(TASKS)])
         client.tasks.enqueue_many([("later", {"n": n}) for n in range(50)], delay=600)
-        held = [client.tasks.claim(task.id, claimant="w1/0:a") for task in client.tasks.list()[:40]]
+        held = [client.tasks.claim(task.id, me="w1/0:a") for task in client.tasks.list()[:40]]
         assert len(held) == 40
         assert [one for report in audits(client, dry_run=True) for one in report.findings] == []
         for shard in range(client.engine.shards):

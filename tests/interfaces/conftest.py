@@ -69,7 +69,7 @@ def stored(
 
 def end(client: Client, task_id: str, kind: str, value: Any = None) -> None:
     """End a ready task: "succeeded" with a result, "failed" with an error message."""
-    claim = client.tasks.claim(task_id, claimant="hand")
+    claim = client.tasks.claim(task_id, me="hand")
     body = json.dumps(value if kind == "succeeded" else failure(str(value))).encode()
     call = finish(0, [TaskOutcome(kind, task_id, claim.fence, body)])
     assert client.engine.run(call).verdicts == ("ok",)

@@ -26,7 +26,7 @@ def test_cancel_and_retry(shell: Shell, client: Client) -> None:
 def test_cancel_a_running_task(shell: Shell, client: Client) -> None:
     """The output says that the cancellation is only requested."""
     task_id = client.tasks.enqueue("echo", {}).id
-    client.tasks.claim(task_id, claimant="hand")
+    client.tasks.claim(task_id, me="hand")
 
     assert "requested from worker hand" in shell.line("cancel", task_id)
     assert client.tasks.get(task_id).cancel_requested

@@ -97,7 +97,7 @@ def test_ready_tasks_without_workers_are_a_warning(shell: Shell, client: Client)
 def test_expired_claims_are_counted(shell: Shell, client: Client) -> None:
     """There is no worker that could take them back."""
     handle = client.tasks.enqueue("echo", {})
-    client.tasks.claim(handle.id, claimant="hand")
+    client.tasks.claim(handle.id, me="hand")
     client.engine.execute(
         0, "ZADD", f"cq:{{{client.namespace}.0}}:lease", "XX", 1, *_member(client)
     )

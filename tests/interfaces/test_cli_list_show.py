@@ -94,7 +94,7 @@ def test_why_is_one_sentence(shell: Shell, client: Client) -> None:
 def test_logs(shell: Shell, client: Client) -> None:
     """Control characters are escaped."""
     handle = client.tasks.enqueue("echo", {})
-    claim = client.tasks.claim(handle.id, claimant="hand")
+    claim = client.tasks.claim(handle.id, me="hand")
     client.engine.run(append_output(claim.key, lines=["one", "\x1b]0;evil\x07two"]))
 
     assert shell("logs", handle.id).stdout == "one\n\\x1b]0;evil\\x07two\n"
@@ -104,7 +104,7 @@ def test_logs(shell: Shell, client: Client) -> None:
 def test_logs_follow_until_the_end(shell: Shell, client: Client) -> None:
     """--follow ends with the task, so scripts can use it."""
     handle = client.tasks.enqueue("echo", {})
-    claim = client.tasks.claim(handle.id, claimant="hand")
+    claim = client.tasks.claim(handle.id, me="hand")
     client.engine.run(append_output(claim.key, lines=["first"]))
     command = [sys.executable, "-u", "-m", "coordq", "logs", handle.id, "-f"]
     environment = {**shell.environment, "PYTHONUNBUFFERED": "1"}

@@ -27,7 +27,7 @@ def found(shell: Shell, line: str) -> list[str]:
 
 def test_add_stores_every_option(shell: Shell, client: Client) -> None:
     """An importance of 0 is given too, though it is false."""
-    line = """add - --type semantic --importance 0 -t a -t b --scope agent --agent ada --ttl 1h
+    line = """add - --type semantic --importance 0 -t a -t b --scope agent --me ada --ttl 1h
         --data '{"n": 1}' --memory-namespace shop"""
 
     entry = client.memory.get(shell(*words(line), input="Größe\n42\n").stdout.strip())

@@ -28,11 +28,11 @@ def test_events_of_a_killed_worker(shell: Shell, client: Client) -> None:
     """From its silence to the end of its task."""
     engine = client.engine
     task_id = client.tasks.enqueue("crawl", {}).id
-    held = client.tasks.claim(task_id, claimant="w1/0.1:a")
+    held = client.tasks.claim(task_id, me="w1/0.1:a")
     silent = "silent for 9.1 s, beats every 2 s, phi 12.0"
     engine.run(add_leader_events(0, 7, [("worker-dead", "w1", silent)]))
     engine.run(release(0, [held.key], reason="crash"))
-    again = client.tasks.claim(task_id, claimant="w2/0.1:a")
+    again = client.tasks.claim(task_id, me="w2/0.1:a")
     late = TaskOutcome("succeeded", task_id, held.fence, b"1")
     engine.run(finish(0, [late, TaskOutcome("succeeded", task_id, again.fence, b"1")]))
 
@@ -58,7 +58,7 @@ def test_events_of_a_killed_worker(shell: Shell, client: Client) -> None:
 def test_event_of_an_expired_lease(shell: Shell, client: Client) -> None:
     """It names the worker."""
     task_id = client.tasks.enqueue("crawl", {}).id
-    held = client.tasks.claim(task_id, claimant="w1/0.1:a")
+    held = client.tasks.claim(task_id, me="w1/0.1:a")
     client.engine.execute(0, "ZADD", f"cq:{{{client.namespace}.0}}:lease", 1, held.key)
 
     client.engine.run(reclaim_expired(0))

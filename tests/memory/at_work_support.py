@@ -33,7 +33,7 @@ def root(client: coordq.Client) -> str:
 
 def claim(client: coordq.Client, agent: str) -> coordq.ClaimedTask:
     """Claims a task that must be there."""
-    task = client.tasks.claim(claimant=agent)
+    task = client.tasks.claim(me=agent)
     assert task is not None
     return task
 

@@ -53,7 +53,7 @@ def test_a_known_entry_is_counted_and_loses_nothing(memory: MemoryAPI) -> None:
 
 def test_scopes_and_namespaces_are_separate_and_listed(memory: MemoryAPI) -> None:
     """An agent searches its own, its team's and everybody's entries together."""
-    ada = memory.using(agent="ada", team="ops")
+    ada = memory.using(me="ada", team="ops")
     for scope in ("agent", "team", "global", "agent:bob"):
         assert ada.add("fact", scope=scope).created
     other = ada.using("shop").add("fact")

@@ -49,7 +49,7 @@ def test_a_rule_keeps_matching_events(redis_url: str, namespace: str, url: str) 
         record_all(client)
 
         assert kept(client) == sorted(failed)
-        entry = client.memory.using(agent="ada").search("cache", "episodic", ["ops", "failed"])[0]
+        entry = client.memory.using(me="ada").search("cache", "episodic", ["ops", "failed"])[0]
         assert (entry.author, entry.scope) == ("ada", "agent:ada")
         assert "hunter2" not in json.dumps(entry.to_json())
 

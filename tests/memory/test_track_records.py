@@ -35,7 +35,7 @@ def build_records(client: Client) -> None:
 
 def ask_in_vain(client: Client, agent: str, **options: Any) -> None:
     """The agent finds no task, and counts as idle until it gets one."""
-    assert client.tasks.claim(claimant=agent, **options) is None
+    assert client.tasks.claim(me=agent, **options) is None
     client.engine.execute(0, "PERSIST", agent_keys.claim_idle(root(client), agent))
 
 
@@ -67,7 +67,7 @@ def test_the_better_agent_gets_the_task(client: Client, options: dict[str, Any])
         client.tasks.enqueue(name, **options)
 
     assert claim(client, "bob").name == "review"
-    assert client.tasks.claim(claimant="bob") is None
+    assert client.tasks.claim(me="bob") is None
     assert claim(client, "ada").name == claim(client, "bob").name == "deploy_api"
 
 
@@ -81,7 +81,7 @@ def test_no_task_and_no_newcomer_starves(client: Client) -> None:
     run(client, "new", "deploy_api", "f")
     client.tasks.enqueue("deploy_api")
 
-    assert client.tasks.claim(claimant="bob", wait=60) is not None
+    assert client.tasks.claim(me="bob", wait=60) is not None
 
 
 @pytest.mark.parametrize("other", [{"queues": ["other"]}, {"names": ["other"]}])

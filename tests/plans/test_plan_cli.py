@@ -121,8 +121,8 @@ def test_an_assignee_that_is_set_back_is_reported(shell: Shell) -> None:
     """The run decides who has the item. An agent without its role learns why it gets nothing."""
     shell.line("plan", "edit", "p", "a", "--task", "write", "--role", "writer")
     shell.line("plan", "start", "p", "a")
-    assert "--role" in shell("claim", "--claimant", "ada").stderr
-    shell.line("claim", "--claimant", "ada", "--role", "writer")
+    assert "--role" in shell("claim", "--me", "ada").stderr
+    shell.line("claim", "--me", "ada", "--role", "writer")
 
     assert "stays ada" in shell("plan", "edit", "p", "a", "--assignee", "bob").stderr
 

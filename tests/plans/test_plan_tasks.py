@@ -54,7 +54,7 @@ def followed(plan: Plan, item: str = "a") -> tuple[str, float, str | None]:
 
 def claim(client: Client, **skills: Any) -> Any:
     """The next task, claimed by bob."""
-    task = client.tasks.claim(claimant="bob", **skills)
+    task = client.tasks.claim(me="bob", **skills)
     assert task is not None
     return task
 
@@ -96,7 +96,7 @@ def test_an_item_follows_its_flow(client: Client, plan: Plan) -> None:
     plan.add("a", flow=FLOW, role="coder")
     plan.start("a")
     assert followed(plan) == ("queued", 0, None)
-    assert client.tasks.claim(claimant="eve") is None
+    assert client.tasks.claim(me="eve") is None
     claim(client, role="coder").finish()
     assert followed(plan) == ("running", 50, "bob")
     claim(client, role="coder").finish()

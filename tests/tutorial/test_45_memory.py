@@ -15,7 +15,7 @@ LESSON = "The deploy of billing failed: its migration locked the invoices table"
 def test_ada_writes_down_what_went_wrong(url: str) -> None:
     """The lesson is for her team, the note is her own. Then she is gone."""
     with coordq.connect(url) as client:
-        ada = client.memory.using(agent="ada", team="ops")
+        ada = client.memory.using(me="ada", team="ops")
         lesson = ada.add(LESSON, importance=0.9, tags=["incident"], scope="team")
         note = ada.add("Rolling billing back", type="working", scope="agent", ttl=600)
         tried = ["retry: locked again", "migrate in batches"]
@@ -27,7 +27,7 @@ def test_ada_writes_down_what_went_wrong(url: str) -> None:
 
 def test_the_same_lesson_is_kept_once(client: Client) -> None:
     """Bob saw it too. That is counted, and makes no duplicate."""
-    again = client.memory.using(agent="bob", team="ops").add(LESSON.lower(), scope="team")
+    again = client.memory.using(me="bob", team="ops").add(LESSON.lower(), scope="team")
 
     assert (again.created, again.entry.count, again.entry.author) == (False, 2, "ada")
 
@@ -47,7 +47,7 @@ def test_the_team_decides_and_keeps_the_dissent(client: Client) -> None:
 
 def test_a_new_agent_asks_before_the_next_deploy(client: Client) -> None:
     """Cy finds the team's lesson and what helped, but not Ada's own note."""
-    cy = client.memory.using(agent="cy", team="ops")
+    cy = client.memory.using(me="cy", team="ops")
 
     (lesson,) = cy.search("anything to know before deploying billing?")
     (trace,) = cy.search(lesson.content, type="refinement_trace")

@@ -319,14 +319,14 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     @overload
     async def claim(
-        self, task_id: str, *, expected_version: int | None = None, claimant: str
+        self, task_id: str, *, expected_version: int | None = None, me: str
     ) -> Claim: ...
 
     @overload
     async def claim(
         self,
         *,
-        claimant: str,
+        me: str,
         role: str = "",
         capabilities: Collection[str] = (),
         names: Collection[str] = (),
@@ -340,7 +340,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         task_id: str | EllipsisType = ...,
         *,
         expected_version: int | None = None,
-        claimant: str,
+        me: str,
         role: str = "",
         capabilities: Collection[str] = (),
         names: Collection[str] = (),
@@ -351,7 +351,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Claims one task, which the caller then runs itself, without a worker.
 
         Without `task_id` it returns the most urgent task that fits, or None if none may start.
-        claimant: the name of the agent, by which its statistics are kept.
+        me: the name of the agent, by which its statistics are kept.
         role, capabilities: what the agent has. A task fits if it requires nothing else.
         names: only tasks of these names. Without them, an agent with a role or capabilities takes
         only tasks that require some of these; one with neither takes any task of its queues.
@@ -370,7 +370,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             if expected_version is not None:
                 raise InvalidOption("expected_version needs a task_id.", option="expected_version")
             agent = make_claimant(
-                claimant,
+                me,
                 role=role,
                 capabilities=capabilities,
                 names=names,
@@ -382,13 +382,13 @@ class AsyncTasksAPI(AsyncAPIBase):
             return None if held is None else AsyncClaimedTask(self._engine, held, self._memory)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
-                "A claim by task_id takes only claimant and expected_version.", option="task_id"
+                "A claim by task_id takes only me and expected_version.", option="task_id"
             )
         queries.check_task_id(task_id)
         version = -1 if expected_version is None else whole("expected_version", expected_version)
-        arguments.claimant(claimant)
+        arguments.claimant(me)
         return await self._engine.run(
-            claim.claim_one(task_id, version=version, claimant=claimant, nonce=uuid4().hex)
+            claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
         )
 
     async def claimed(self, token: str) -> AsyncClaimedTask:

@@ -313,15 +313,13 @@ class TasksAPI(APIBase):
         return self._run(dead_letters.retry_task(task_id))
 
     @overload
-    def claim(
-        self, task_id: str, *, expected_version: int | None = None, claimant: str
-    ) -> Claim: ...
+    def claim(self, task_id: str, *, expected_version: int | None = None, me: str) -> Claim: ...
 
     @overload
     def claim(
         self,
         *,
-        claimant: str,
+        me: str,
         role: str = "",
         capabilities: Collection[str] = (),
         names: Collection[str] = (),
@@ -335,7 +333,7 @@ class TasksAPI(APIBase):
         task_id: str | EllipsisType = ...,
         *,
         expected_version: int | None = None,
-        claimant: str,
+        me: str,
         role: str = "",
         capabilities: Collection[str] = (),
         names: Collection[str] = (),
@@ -346,7 +344,7 @@ class TasksAPI(APIBase):
         """Claims one task, which the caller then runs itself, without a worker.
 
         Without `task_id` it returns the most urgent task that fits, or None if none may start.
-        claimant: the name of the agent, by which its statistics are kept.
+        me: the name of the agent, by which its statistics are kept.
         role, capabilities: what the agent has. A task fits if it requires nothing else.
         names: only tasks of these names. Without them, an agent with a role or capabilities takes
         only tasks that require some of these; one with neither takes any task of its queues.
@@ -365,7 +363,7 @@ class TasksAPI(APIBase):
             if expected_version is not None:
                 raise InvalidOption("expected_version needs a task_id.", option="expected_version")
             agent = make_claimant(
-                claimant,
+                me,
                 role=role,
                 capabilities=capabilities,
                 names=names,
@@ -377,13 +375,13 @@ class TasksAPI(APIBase):
             return None if held is None else ClaimedTask(self._engine, held, self._memory)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
-                "A claim by task_id takes only claimant and expected_version.", option="task_id"
+                "A claim by task_id takes only me and expected_version.", option="task_id"
             )
         queries.check_task_id(task_id)
         version = -1 if expected_version is None else whole("expected_version", expected_version)
-        arguments.claimant(claimant)
+        arguments.claimant(me)
         return self._engine.run(
-            claim.claim_one(task_id, version=version, claimant=claimant, nonce=uuid4().hex)
+            claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
         )
 
     def claimed(self, token: str) -> ClaimedTask:

@@ -54,7 +54,7 @@ class TeamAgent:
     async def remember(self, content: str, **options: Any) -> None:
         """Add an entry to the memory of the team, if there is one."""
         if self.has_memory:
-            await self.client.memory.using(agent=self.plan.me).add(content, **options)
+            await self.client.memory.using(me=self.plan.me).add(content, **options)
 
     async def work(self, shop: Shop) -> None:
         """Claim and do the tasks for the agent's role, until it is cancelled."""
@@ -63,7 +63,7 @@ class TeamAgent:
                 await self._do_next_task(shop)
 
     async def _do_next_task(self, shop: Shop) -> None:
-        task = await self.client.tasks.claim(claimant=self.plan.me, role=self.role, wait=STEP_S)
+        task = await self.client.tasks.claim(me=self.plan.me, role=self.role, wait=STEP_S)
         if task is None:
             return
         try:

@@ -194,7 +194,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         `add(..., scope="agent")` keeps an entry to the agent.
         """
         client: Any = self.client
-        return client.memory.using(agent=self.agent or None)
+        return client.memory.using(me=self.agent or None)
 
     @property
     def cancelled(self) -> bool:

@@ -42,7 +42,7 @@ async def _by_version(
         seen = await client.tasks.get(task_id)
         if seen.state == "ready":
             try:
-                await client.tasks.claim(task_id, expected_version=seen.version, claimant=name)
+                await client.tasks.claim(task_id, expected_version=seen.version, me=name)
                 run.won.append(task_id)
             except Conflict:
                 run.lost += 1
@@ -54,7 +54,7 @@ async def _in_random_order(client: AsyncClient, name: str, run: ClaimCounts) -> 
 
 async def _by_role(client: AsyncClient, name: str, run: ClaimCounts) -> None:
     while True:
-        if task := await client.tasks.claim(claimant=name, role="reviewer", lease=600):
+        if task := await client.tasks.claim(me=name, role="reviewer", lease=600):
             run.won.append(task.id)
         elif await client.tasks.list(state="ready", limit=1):
             run.lost += 1

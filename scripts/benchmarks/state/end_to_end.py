@@ -42,7 +42,7 @@ def measure(url: str, *, tasks: int, entries: int) -> dict[str, float]:
         runs = []
         for _ in range(tasks):
             times = [clock.monotonic()]
-            task = agent.tasks.claim(claimant="ada", capabilities=["python"])
+            task = agent.tasks.claim(me="ada", capabilities=["python"])
             assert task is not None
             times.append(clock.monotonic())
             plan[task.args["item"]].update(assignee="ada", status="running")

@@ -32,7 +32,7 @@ def test_a_claim_by_role_leaves_plain_tasks_alone(client: Client) -> None:
     client.tasks.enqueue("review", role="reviewer")
 
     assert take(client, role="reviewer").name == "review"
-    assert client.tasks.claim(claimant="ada", capabilities=["fr"]) is None
+    assert client.tasks.claim(me="ada", capabilities=["fr"]) is None
     assert take(client, role="reviewer", names=["send_mail"]).name == "send_mail"
 
 
@@ -41,7 +41,7 @@ def test_a_worker_has_time_to_come_back_after_an_outage(client: Client) -> None:
     held = claim_as_worker(client)
     client.engine.execute(0, "ZADD", keys.lease(root(client)), 1, held.key)
 
-    assert client.tasks.claim(claimant="ada") is None
+    assert client.tasks.claim(me="ada") is None
     client.engine.execute(0, "PEXPIRE", agent_keys.expired_lease_seen(root(client)), 600_000)
     assert take(client).id == held.id
 
@@ -52,7 +52,7 @@ def test_the_claim_of_a_worker_is_no_token(client: Client) -> None:
 
     with pytest.raises(StaleClaim):
         client.tasks.claimed(f"{held.id}.{held.fence}.100")
-    by_id = client.tasks.claim(client.tasks.enqueue("a").id, claimant="team/ada")
+    by_id = client.tasks.claim(client.tasks.enqueue("a").id, me="team/ada")
     client.tasks.claimed(by_id.key).finish()
 
 
@@ -86,7 +86,7 @@ def test_a_map_waits_while_redis_is_full(new_server: Callable[..., Server]) -> N
         client.flows.run(flow)
         take(client).finish([1])
         server.config(maxmemory="1")
-        assert client.tasks.claim(claimant="ada") is None
+        assert client.tasks.claim(me="ada") is None
         server.config(maxmemory="0")
 
         assert take(client).name == "double"

@@ -28,9 +28,9 @@ def fleet(request: pytest.FixtureRequest) -> Iterator[Client]:
         yield client
 
 
-def take(client: Client, claimant: str = "ada", **options: Any) -> ClaimedTask:
+def take(client: Client, me: str = "ada", **options: Any) -> ClaimedTask:
     """Waits for the next task."""
-    task = client.tasks.claim(claimant=claimant, wait=30, **options)
+    task = client.tasks.claim(me=me, wait=30, **options)
     assert isinstance(task, ClaimedTask)
     return task
 
@@ -64,11 +64,11 @@ def test_only_a_task_that_fits_is_claimed(fleet: Client) -> None:
     )
     fits: dict[str, Any] = {"role": "r", "capabilities": ["c", "d", "e"], "queues": ["p", "q"]}
     for option, value in (("role", ""), ("capabilities", ["c"]), ("names", ["b"]), ("queues", [])):
-        assert fleet.tasks.claim(claimant="ada", **{**fits, option: value}) is None
+        assert fleet.tasks.claim(me="ada", **{**fits, option: value}) is None
 
     task = fleet.tasks.claimed(take(fleet, **fits).token)
 
-    assert (task.id, task.args, task.claimant) == (handle.id, {"x": "ü" * 3000}, "ada")
+    assert (task.id, task.args, task.me) == (handle.id, {"x": "ü" * 3000}, "ada")
 
 
 def test_the_most_urgent_task_comes_first(client: Client) -> None:
@@ -103,7 +103,7 @@ def test_a_task_that_silences_three_agents_is_poison(client: Client) -> None:
     for _ in range(3):
         expire(client, take(client))
 
-    assert client.tasks.claim(claimant="bob") is None
+    assert client.tasks.claim(me="bob") is None
     assert reason(client, handle.id) == "poison"
 
 
@@ -113,7 +113,7 @@ def test_beat_and_progress_renew_the_lease(client: Client) -> None:
     task = take(client)
     expire(client, task)
     task.progress(1, 4)
-    assert client.tasks.claim(claimant="bob") is None
+    assert client.tasks.claim(me="bob") is None
     task.beat(3600)
 
     assert (handle.get().lease_left_ms or 0) > 60_000
@@ -136,13 +136,13 @@ def test_a_retry_waits_for_its_backoff(client: Client) -> None:
     handle = client.tasks.enqueue("a", backoff=Backoff.fixed(3600, jitter="none"))
     take(client).fail("no")
 
-    assert (client.tasks.claim(claimant="ada"), handle.get().state) == (None, "scheduled")
+    assert (client.tasks.claim(me="ada"), handle.get().state) == (None, "scheduled")
 
 
 def test_only_the_first_outcome_counts(client: Client) -> None:
     """A repeat is harmless, and another outcome is refused."""
     handle = client.tasks.enqueue("a")
-    task = client.tasks.claimed(client.tasks.claim(handle.id, claimant="ada").key)
+    task = client.tasks.claimed(client.tasks.claim(handle.id, me="ada").key)
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(task.finish, [1] * 8))
 
@@ -190,7 +190,7 @@ def test_a_limit_holds(fleet: Client) -> None:
         fleet.tasks.enqueue("a", limits=["gpu"])
     for _ in range(6):
         task = take(fleet)
-        assert fleet.tasks.claim(claimant="bob") is None
+        assert fleet.tasks.claim(me="bob") is None
         task.finish()
 
 
@@ -200,7 +200,7 @@ def test_the_reported_cost_is_taken_from_the_budget(fleet: Client) -> None:
     fleet.tasks.enqueue_many([("a", {})] * 2, limits=["tokens"])
     take(fleet).finish(cost=100)
 
-    assert fleet.tasks.claim(claimant="ada") is None
+    assert fleet.tasks.claim(me="ada") is None
 
 
 def test_a_flow_runs_to_its_end(fleet: Client) -> None:
@@ -227,7 +227,7 @@ def test_a_map_over_no_list_fails_its_flow_only(client: Client) -> None:
     handle = client.flows.run(flow)
     take(client).finish(7)
 
-    assert (client.tasks.claim(claimant="ada"), handle.get().state) == (None, "failed")
+    assert (client.tasks.claim(me="ada"), handle.get().state) == (None, "failed")
 
 
 def test_dependencies_cross_shards(fleet: Client) -> None:
@@ -257,8 +257,8 @@ def test_threads_of_one_agent_get_each_task_once(fleet: Client) -> None:
 async def test_a_waiting_claim_gets_a_later_task(url: str, redis_server: Server) -> None:
     """Also one whose name was never seen; the async client is free meanwhile."""
     async with coordq.connect_async(url) as client:
-        assert await client.tasks.claim(claimant="ada", wait=0.01) is None
-        waiting = asyncio.create_task(client.tasks.claim(claimant="ada", wait=None))
+        assert await client.tasks.claim(me="ada", wait=0.01) is None
+        waiting = asyncio.create_task(client.tasks.claim(me="ada", wait=None))
         await wait_until_async(lambda: "flags=b" in str(redis_server.ask("CLIENT", "LIST")))
         handle = await client.tasks.enqueue("new")
         task = await asyncio.wait_for(waiting, 60)
@@ -275,7 +275,7 @@ def test_a_read_only_fleet_only_lets_tasks_end(client: Client) -> None:
     client.fleet.set_read_only(on=True)
     task.finish(1)
 
-    assert (client.tasks.claim(claimant="ada"), first.result()) == (None, 1)
+    assert (client.tasks.claim(me="ada"), first.result()) == (None, 1)
 
 
 def test_a_full_redis_is_worked_off(new_server: Callable[..., Server]) -> None:
@@ -349,8 +349,8 @@ def test_the_registry_shows_and_forgets_totals(client: Client) -> None:
 
 
 BAD_INPUTS: list[tuple[str, dict[str, Any], str, str]] = [
-    ("claim", {"claimant": ""}, "invalid-name", "claimant name"),
-    ("claim", {"claimant": "a:b"}, "invalid-name", "leave out ':'"),
+    ("claim", {"me": ""}, "invalid-name", "claimant name"),
+    ("claim", {"me": "a:b"}, "invalid-name", "leave out ':'"),
     ("claim", {"role": None}, "invalid-name", "role name"),
     ("claim", {"capabilities": "gpu"}, "invalid-option", "not a list"),
     ("claim", {"names": ["a b"]}, "invalid-name", "task name"),
@@ -385,6 +385,6 @@ def test_bad_input_changes_nothing(
     call = getattr(client.tasks if method.startswith("claim") else task, method)
 
     with pytest.raises(CoordqError, match=words) as caught:
-        call(**({"claimant": "bob", **given} if method == "claim" else given))
+        call(**({"me": "bob", **given} if method == "claim" else given))
     assert caught.value.code == code
     task.beat()

@@ -18,8 +18,8 @@ AGENT = r"""
 set -eu
 coordq() { "$PYTHON" -m coordq "$@"; }
 field() { printf '%s\n' "$task" | sed -n "s/.*\"$1\": *\"\([^\"]*\)\".*/\1/p"; }
-silent=$(coordq claim --claimant silent --capability text --lease 100ms)
-task=$(coordq claim --claimant shell --capability text --wait 1m --lease 10m --json)
+silent=$(coordq claim --me silent --capability text --lease 100ms)
+task=$(coordq claim --me shell --capability text --wait 1m --lease 10m --json)
 coordq beat "$(field token)" --done 1 --total 2 --json > /dev/null
 coordq finish "$silent" --text late --json || echo "exit code $?"
 echo "\"$(field word)\"" | tr a-z A-Z | coordq finish "$(field token)" --result @- --json
@@ -61,19 +61,19 @@ def test_finish_also_releases_and_fails(client: Client, shell: Shell) -> None:
         "retrying": "--error no --delay 0s",
         "failed": "--error never --no-retry",
     }.items():
-        token = shell.line("claim", "a", "--claimant", "sh", "--wait", "1m")
+        token = shell.line("claim", "a", "--me", "sh", "--wait", "1m")
         for _ in range(2):
             assert shell.json("finish", token, *words.split())["outcome"] == outcome
 
     assert (handle.get().state, handle.get().attempt) == ("failed", 2)
-    assert shell("claim", "--claimant", "sh").exit_code == 3
+    assert shell("claim", "--me", "sh").exit_code == 3
     assert shell.json("agent", "stats")[0]["failed"] == 2
 
 
 def test_beat_reports_progress_and_learns_of_a_cancel(client: Client, shell: Shell) -> None:
     """A message alone keeps the numbers; the audit finds nothing wrong with the claim."""
     handle = client.tasks.enqueue("a")
-    token = shell.line("claim", "--claimant", "sh")
+    token = shell.line("claim", "--me", "sh")
     shell.json("beat", token, "--done", "1", "--total", "4")
     shell.json("beat", token, "--message", "reading")
     assert (handle.get().progress or {}).items() >= {("fraction", 0.25), ("message", "reading")}

@@ -66,7 +66,7 @@ def status_of(client: Client, name: str) -> WorkerStatus:
 def expired_claim(client: Client) -> Claim:
     """Return a claim that was reclaimed, though its worker may still run it."""
     task_id = client.tasks.enqueue("unknown-to-all", {}).id
-    claim = client.tasks.claim(task_id, claimant="hand/0:a")
+    claim = client.tasks.claim(task_id, me="hand/0:a")
     client.engine.execute(0, "ZADD", keys.lease(keys.root(client.namespace, 0)), 1, claim.key)
     client.engine.run(reclaim_expired(0))
     return claim

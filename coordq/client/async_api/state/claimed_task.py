@@ -34,7 +34,7 @@ class AsyncClaimedTask(AsyncAPIBase):
         self._memory = memory
         self.claim = held.claim
         """Its `spec` has the options of the task."""
-        self.claimant = held.claimant
+        self.me = held.claimant
         self.id = held.claim.id
         self.name = held.claim.name
         self.args: dict[str, Any] = read_json(held.claim.args)
@@ -48,8 +48,8 @@ class AsyncClaimedTask(AsyncAPIBase):
 
     @property
     def memory(self) -> AsyncMemoryAPI:
-        """`client.memory` with the claimant as author. Searches include the scope of that agent."""
-        return self._memory().using(agent=self.claimant)
+        """`client.memory` with `me` as author. Searches include the scope of that agent."""
+        return self._memory().using(me=self.me)
 
     async def beat(self, lease: float | timedelta | None = None) -> None:
         """Renews the lease. lease: seconds from now, this time only; by default as claimed."""
@@ -122,7 +122,7 @@ class AsyncClaimedTask(AsyncAPIBase):
             "queue": spec.queue,
             "attempt": self.attempt,
             "fence": self.fence,
-            "claimant": self.claimant,
+            "me": self.me,
             "lease_ms": self._held.lease_ms,
             "timeout_ms": spec.timeout_ms or None,
             "headers": spec.headers,
@@ -130,4 +130,4 @@ class AsyncClaimedTask(AsyncAPIBase):
         }
 
     def __repr__(self) -> str:
-        return f"AsyncClaimedTask({self.id!r}, claimant={self.claimant!r})"
+        return f"AsyncClaimedTask({self.id!r}, me={self.me!r})"

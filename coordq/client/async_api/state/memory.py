@@ -63,18 +63,19 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         self,
         namespace: str | None = None,
         *,
-        agent: str | None = None,
+        me: str | None = None,
         team: str | None = None,
         embedder: Embedding = None,
     ) -> Self:
         """Returns a view with other defaults; what is not given stays. It costs no call.
 
         namespace: a separate part of the memory, such as a project's; at first "default".
-        agent, team: their scopes are searched together with "global". The agent is the author.
+        me, team: the calling agent, which is the author, and its team. Their scopes are searched
+            together with "global".
         embedder: an embedder, a function of a list of texts, "semantic", "lexical" or "none".
         """
         view, changes = copy(self), dict[str, object]()
-        for kind, name in (("memory_namespace", namespace), ("agent", agent), ("team", team)):
+        for kind, name in (("memory_namespace", namespace), ("agent", me), ("team", team)):
             if name is not None:
                 changes[f"_{kind}"] = check_name(kind.replace("_", " "), name)
         if embedder is not None:
@@ -370,7 +371,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         name = self._agent if scope == "agent" else self._team
         if name is None:
             raise InvalidOption(
-                f"scope={scope!r} needs a name: give '{scope}:<name>', or call using({scope}=...).",
+                f"scope={scope!r} needs a name: give '{scope}:<name>', or call "
+                f"using({'me' if scope == 'agent' else scope}=...).",
                 option="scope",
             )
         return f"{scope}:{name}"

@@ -44,7 +44,7 @@ _write_options = option_group(
     option("--importance", "From 0 to 1. Default: 0.5.", type=float),
     option("--tag -t TAG", multiple=True),
     option("--scope SCOPE", "global, team:NAME or agent:NAME. Default: global."),
-    option("--agent NAME", "The author."),
+    option("--me NAME", "The author."),
 )
 _content_options = option_group(
     click.argument("content"),
@@ -57,7 +57,7 @@ _search_options = option_group(
     click.argument("words", nargs=-1),
     option("--tag -t TAG", "Only entries with this tag.", multiple=True),
     option("--scope SCOPE", "global (default), team:NAME, agent:NAME or '*'.", multiple=True),
-    option("--agent NAME", "Without --scope: also search this agent's scope."),
+    option("--me NAME", "Without --scope: also search this agent's scope."),
     option("--team NAME", "Without --scope: also search this team's scope."),
     option("--limit", "How many to list at most.", type=int, default=10),
     _embedder_option,
@@ -222,7 +222,7 @@ def _prepare(cli: GlobalOptions, options: dict[str, Any]) -> tuple[MemoryAPI, di
     given = {renamed.get(key, key): one for key, one in options.items() if one not in (None, ())}
     for name in given.keys() & {"data", "iterations", "votes"}:
         given[name] = _json(name, given[name])
-    view = {name: given.pop(name, None) for name in ("namespace", "agent", "team", "embedder")}
+    view = {name: given.pop(name, None) for name in ("namespace", "me", "team", "embedder")}
     return cli.client.memory.using(**view), given
 
 

@@ -121,14 +121,14 @@ def memory_add_solution(cli: GlobalOptions, *, memory_namespace: str, **given: A
 
 @at_work_commands.command("solutions")
 @click.argument("words", nargs=-1, required=True)
-@option("--agent NAME", "Also search this agent's scope.")
+@option("--me NAME", "Also search this agent's scope.")
 @option("--limit", "How many to list at most.", type=int, default=3)
 @namespace_option
 def memory_solutions(
-    cli: GlobalOptions, *, words: tuple[str, ...], agent: str, limit: int, memory_namespace: str
+    cli: GlobalOptions, *, words: tuple[str, ...], me: str, limit: int, memory_namespace: str
 ) -> None:
     """List what may help against the blocker that WORDS describe."""
-    memory = cli.client.memory.using(memory_namespace, agent=agent)
+    memory = cli.client.memory.using(memory_namespace, me=me)
     _print_entries(cli, memory.solutions(" ".join(words), limit=limit), "No solution is known.")
 
 

@@ -15,7 +15,7 @@ from coordq.json_fields import read_json
 
 _EXAMPLE: Final = """\b
 Example:
-  task=$(coordq claim --claimant ada --role writer --wait 1m --json)
+  task=$(coordq claim --me ada --role writer --wait 1m --json)
   token=$(printf %s "$task" | jq -r .token)    # .name and .args say what to do
   coordq beat "$token" --done 1 --total 2
   coordq finish "$token" --text "the result"
@@ -24,7 +24,7 @@ Example:
 
 @click.command("claim", cls=CLICommand, epilog=_EXAMPLE)
 @click.argument("names", metavar="[NAME]...", nargs=-1)
-@option("--claimant NAME", "The name of the agent; its statistics are kept by it.", required=True)
+@option("--me NAME", "The name of the agent; its statistics are kept by it.", required=True)
 @option("--role NAME", "The role of the agent.", default="")
 @option("--capability NAME", "A capability of the agent.", multiple=True)
 @option("--queue -q NAME", "Take from this queue. Default: default.", multiple=True)
