@@ -35,6 +35,8 @@ class ClaimStatus:
     claimant: str
     ran_ms: int
     """By Redis's clock."""
+    outcome: bytes
+    """When it has ended: the task's result or last error as JSON, if it has one."""
 
 
 def list_ready_routes(shard: int, queues: Sequence[str]) -> Call[ReadyRoutes]:
@@ -67,11 +69,12 @@ def renew_claim(key: str, lease_ms: int, *, with_args: bool = False) -> Call[Cla
     def read(reply: Any) -> ClaimStatus | None:
         if reply[0] == b"stale":
             return None
-        verdict, record, worker, ran_ms = reply
+        verdict, record, worker, ran_ms, outcome = reply
         claim = read_claim(task_id.encode(), record)
         if claim.unreadable:
             raise unrecognized_record(task_id)
         state = BY_LETTER[record[:1].decode()]
-        return ClaimStatus(verdict.decode(), claim, state, worker.decode(errors="replace"), ran_ms)
+        holder = worker.decode(errors="replace")
+        return ClaimStatus(verdict.decode(), claim, state, holder, ran_ms, outcome)
 
     return Call("work/renew_claim", shard_of(task_id), (key, lease_ms, int(with_args)), read)

@@ -7,9 +7,10 @@ ARGV[1]  member    "id|fence": the claim
 ARGV[2]  lease_ms  from now on
 ARGV[3]  with_args 1: the record has its arguments | 0: it has {} instead
 
-Returns  {verdict, record, worker, ran_ms}
+Returns  {verdict, record, worker, ran_ms, outcome}
          verdict   held | cancelled, deadline, timeout: held, but the run must stop |
                    ended: this claim has stored an outcome, nothing was changed
+         outcome   when ended: the record's result or last error; else ""
          {"stale"} the claim is no longer held, or a worker holds it: nothing was changed
 ]]
 --- @include lib/clock
@@ -39,4 +40,5 @@ if task.state == 'r' then
 end
 local args = ARGV[3] == '1' and verdict ~= 'ended' and string.sub(task.text, task.args_start, args_end(task)) or '{}'
 if args == '@' then args = redis.call('MGET', KEYS[1] .. 'p:' .. id)[1] or '@' end
-return { verdict, string.sub(task.text, 1, task.args_start - 1) .. args, task.worker, ran_ms }
+local outcome = verdict == 'ended' and string.sub(task.text, args_end(task) + 2) or ''
+return { verdict, string.sub(task.text, 1, task.args_start - 1) .. args, task.worker, ran_ms, outcome }

@@ -6,6 +6,7 @@ token and in Redis, so each step may run in another process.
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 from collections.abc import Collection
@@ -30,6 +31,7 @@ from coordq.errors import (
 )
 from coordq.fleet.agents.totals import AgentTotals, add_agent_totals
 from coordq.ids import shard_of
+from coordq.json_fields import parse_object, read_json
 from coordq.progress import Progress
 from coordq.stored_data import READ_ERRORS
 from coordq.work.claim import LEASE_MS, Claim
@@ -120,6 +122,8 @@ class HeldClaim:
         yield from self._end(outcome, None, _BACK_IN_QUEUE)
 
     def _outcome(self, kind: str, body: bytes, delay_s: float = 0) -> TaskOutcome:
+        if kind in {"failed", "retry"}:  # a released task keeps the error of an earlier claim
+            body = b'%b,"fence":%d}' % (body[:-1], self.claim.fence)
         return TaskOutcome(kind, self.claim.id, self.claim.fence, body, round(delay_s * 1000))
 
     def _failed_attempt(self, body: bytes, delay_s: float | None = None) -> TaskOutcome:
@@ -136,10 +140,11 @@ class HeldClaim:
         units = None if cost is None else check_units("cost", cost)
         status = yield from self._renew(self.lease_ms, leads_to, units)
         if status.verdict == "ended":
+            _check_repeat(outcome, status)
             return
         if not (yield from self._commit(replace(outcome, units=units))):
             # Either the reply was lost, or another process with the token came first.
-            yield from self._renew(self.lease_ms, leads_to)
+            _check_repeat(outcome, (yield from self._renew(self.lease_ms, leads_to)))
         yield from self._count(outcome, status.ran_ms)
 
     def _renew(
@@ -248,6 +253,33 @@ def dump_result(claim: Claim, result: Any) -> bytes:
     except InvalidArguments as error:
         why = str(error).partition(": ")[2]
         raise InvalidValue(f"Task {claim.id} cannot have this result: {why}") from error
+
+
+def _check_repeat(outcome: TaskOutcome, status: ClaimStatus) -> None:
+    """Raises StaleClaim unless this is the outcome that the claim has stored."""
+    if outcome.kind == "succeeded":
+        what, is_same = "with another result", _same_json(outcome.body, status.outcome)
+    else:
+        given, stored = parse_object(outcome.body), parse_object(status.outcome)
+        if stored.get("fence") != outcome.fence:
+            stored = {}
+        what = "with another error" if given else "with an error"
+        what = what if stored else "without an error"
+        is_same = all(given.get(key) == stored.get(key) for key in ("type", "message", "reason"))
+    if not is_same:
+        raise StaleClaim(
+            f"The claim of task {outcome.id} has already ended {what}. That outcome stays, and "
+            f"this one was not stored. See `coordq show {outcome.id}`.",
+            id=outcome.id,
+        )
+
+
+def _same_json(first: bytes, second: bytes) -> bool:
+    """Ignores the order of keys. Unlike `==` on the values, it tells 1 from true."""
+    try:
+        return len({json.dumps(read_json(one), sort_keys=True) for one in (first, second)}) == 1
+    except READ_ERRORS:
+        return False
 
 
 def _lost(task_id: str) -> StaleClaim:

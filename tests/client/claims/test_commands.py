@@ -70,6 +70,32 @@ def test_finish_also_releases_and_fails(client: Client, shell: Shell) -> None:
     assert shell.json("agent", "stats")[0]["failed"] == 2
 
 
+@pytest.mark.parametrize(
+    ("first", "repeat", "other"),
+    [
+        ('--result {"a":1,"b":2}', '--result {"b":2,"a":1}', '--result {"a":true,"b":2}'),
+        ("--error full", "--error full", "--error empty"),
+        ("--error full --no-retry", "--error full --no-retry", "--error empty --no-retry"),
+        ("--error full", "--error full", "--release"),
+        ("--release", "--release", "--error full"),
+    ],
+)
+def test_finish_refuses_another_outcome(
+    client: Client, shell: Shell, first: str, repeat: str, other: str
+) -> None:
+    """It must not report what is not stored, also if an earlier attempt had that error."""
+    handle = client.tasks.enqueue("a")
+    shell.line("finish", shell.line("claim", "--me", "sh"), "--error", "full", "--delay", "0s")
+    token = shell.line("claim", "--me", "sh", "--wait", "1m")
+    said = shell.line("finish", token, *first.split())
+    version = handle.get().version
+
+    refused = shell("finish", token, *other.split())
+
+    assert (refused.exit_code, "has already ended" in refused.stderr) == (5, True)
+    assert (shell.line("finish", token, *repeat.split()), handle.get().version) == (said, version)
+
+
 def test_beat_reports_progress_and_learns_of_a_cancel(client: Client, shell: Shell) -> None:
     """A message alone keeps the numbers; the audit finds nothing wrong with the claim."""
     handle = client.tasks.enqueue("a")

@@ -25,7 +25,8 @@ class ClaimedTask(APIBase):
 
     Every method raises TaskCancelled when the task was cancelled, and StaleClaim when the claim
     was taken back, has passed a timeout of its task, or has ended otherwise. Stop working then;
-    nothing more has to be called. A repeated `finish`, `fail` or `release` has no second effect.
+    nothing more has to be called. A repeated `finish`, `fail` or `release` has no second effect;
+    one with another result, error or outcome raises StaleClaim, and the first stays.
     """
 
     def __init__(self, engine: Engine, held: HeldClaim, memory: Callable[[], MemoryAPI]) -> None:

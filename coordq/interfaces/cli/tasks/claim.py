@@ -108,8 +108,8 @@ def finish_command(
 ) -> None:
     """End a claimed task with a result or an error, or give it back.
 
-    TOKEN is from `coordq claim`. Repeating the command has no second effect. Errors are those of
-    `coordq beat`.
+    TOKEN is from `coordq claim`. Repeating the command has no second effect; another result,
+    error or outcome is refused (stale-claim). Other errors are those of `coordq beat`.
     """
     if sum(one is not None for one in (result, text, error)) + release > 1:
         raise click.UsageError("Give only one of --result, --text, --error and --release.")
