@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.ids import shard_of
 from coordq.work.claim import Claim, read_claim
 from coordq.work.task import BY_LETTER, TaskState, unrecognized_record
+
+ROUTES_PAGE: Final = 1000
+"""How many ready lists one call reads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +20,7 @@ class ReadyRoutes:
     """What is ready on a shard, and what workers would do there before they claim."""
 
     routes: dict[str, list[str]]
-    """By queue, the most urgent first."""
+    """By queue, the most urgent first. A queue with its share of ROUTES_PAGE may have more."""
     has_expired_leases: bool
     has_due: bool
     has_outbox: bool
@@ -39,17 +42,19 @@ class ClaimStatus:
     """When it has ended: the task's result or last error as JSON, if it has one."""
 
 
+def routes_of(lists: Sequence[bytes]) -> list[str]:
+    """The route of each member of a ready index."""
+    return [one[1:].partition(b"~")[0].decode(errors="replace") for one in lists]
+
+
 def list_ready_routes(shard: int, queues: Sequence[str]) -> Call[ReadyRoutes]:
-    """Read the routes of the ready tasks of up to 100 queues."""
+    """Read the first routes of the ready tasks of up to 100 queues."""
 
     def read(reply: Any) -> ReadyRoutes:
-        routes = {
-            queue: [one[1:].partition(b"~")[0].decode(errors="replace") for one in lists]
-            for queue, lists in zip(queues, reply[0], strict=True)
-        }
+        routes = dict(zip(queues, map(routes_of, reply[0]), strict=True))
         return ReadyRoutes(routes, *map(bool, reply[1:]))
 
-    return Call("work/list_ready_routes", shard, tuple(queues), read)
+    return Call("work/list_ready_routes", shard, (ROUTES_PAGE // len(queues), *queues), read)
 
 
 def list_external_claims(shard: int, cursor: int) -> Call[tuple[int, dict[bytes, str]]]:

@@ -133,10 +133,31 @@ local function serves(served, list)
     or string.sub(list, -1) == '~' and string.find(served, ' ' .. string.sub(list, 2, -2) .. ' ', 1, true)
 end
 
+-- Returns lists of a queue, best first, among them all that the caller serves. In a long index it looks up the
+-- caller's routes, so the work depends on their number, and not on the routes of others.
+local function candidate_lists(queue, served)
+  local SCAN_MAX, LISTS_PER_ROUTE, key = 256, 8, KEYS[1] .. 'ready-index:' .. queue
+  local lists = redis.call('ZRANGE', key, 0, SCAN_MAX - 1)
+  if #lists < SCAN_MAX then return lists end
+  local _, routes = string.gsub(served, '[^ ]+', '')
+  if redis.call('ZCARD', key) <= LISTS_PER_ROUTE * routes then return redis.call('ZRANGE', key, 0, -1) end
+  local found, ranks = {}, {}
+  for route in string.gmatch(served, '[^ ]+') do
+    local fair = route .. '~'
+    local names = { '0' .. route, '1' .. route, '2' .. route, '3' .. route, '0' .. fair, '1' .. fair, '2' .. fair,
+      '3' .. fair }
+    for i, rank in ipairs(redis.call('ZMSCORE', key, unpack(names))) do
+      if rank then found[#found + 1], ranks[names[i]] = names[i], tonumber(rank) end
+    end
+  end
+  table.sort(found, function(a, b) return ranks[a] < ranks[b] or ranks[a] == ranks[b] and a < b end)
+  return found
+end
+
 -- Returns the best list of a queue that the caller may take from, and whether it serves another one.
 local function best_list(queue, served, preference)
   local best
-  for _, list in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1)) do
+  for _, list in ipairs(candidate_lists(queue, served)) do
     if serves(served, list) then
       if best then return best, true end
       if not (preference and preference.leaves(queue, list)) then best = list end
@@ -150,7 +171,7 @@ end
 local function wake_others(queues, served)
   for name in string.gmatch(queues, '[^ ]+') do
     if not get_queue_settings(name).paused then
-      for _, list in ipairs(redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. name, 0, -1)) do
+      for _, list in ipairs(candidate_lists(name, served)) do
         if serves(served, list) then wake_workers(name, list, 1) end
       end
     end

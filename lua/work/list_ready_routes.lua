@@ -3,10 +3,11 @@ work/list_ready_routes: returns which kinds of tasks are ready, for a claimant t
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1...]         queues, at most 100
+ARGV[1]  limit     how many lists of each queue
+ARGV[2...]         queues, at most 100
 
 Returns  {{{list, ...}, ...}, expired, due, outbox, preference}
-         list      for each queue its ready lists, the most urgent first, as work/claim reads them
+         list      for each queue its first ready lists, the most urgent first, as work/claim reads them
          expired   1: a lease has expired, call work/reclaim_expired for 100 | 0
          due       1: something is due, call work/promote_due | 0
          outbox    1: there are entries for other shards | 0
@@ -34,7 +35,7 @@ local function may_reclaim()
 end
 
 local due = #redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, 1)
-local lists = {}
-for i, queue in ipairs(ARGV) do lists[i] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. queue, 0, -1) end
+local lists, last = {}, string.format('%.0f', tonumber(ARGV[1]) - 1)
+for i = 2, #ARGV do lists[i - 1] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last) end
 return { lists, may_reclaim() and 1 or 0, due, redis.call('EXISTS', KEYS[1] .. 'outboxes'),
   redis.call('EXISTS', KEYS[1] .. 'claim-preference') }

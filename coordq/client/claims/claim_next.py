@@ -50,7 +50,7 @@ from coordq.work.claim import (
     join_routes,
     read_route,
 )
-from coordq.work.external_claim import ReadyRoutes, list_ready_routes
+from coordq.work.external_claim import ROUTES_PAGE, ReadyRoutes, list_ready_routes, routes_of
 from coordq.work.finish import TaskOutcome, finish
 from coordq.work.flow.builtin_names import EXPAND, RESERVED, SYNTHESIZE
 from coordq.work.heartbeat import reclaim_expired
@@ -61,7 +61,9 @@ from coordq.work.stored_error import error_body
 POLL_S: Final = 0.25
 """A claimant that waits looks so often for what no marker announces."""
 NAMES_MAX: Final = 100
-"""Of queues, task names and capabilities; also of the routes of a queue in one claim."""
+"""Of queues, task names and capabilities."""
+ROUTES_MAX: Final = 16
+"""Of a queue in one claim; the script looks up each, and wakes others for it."""
 IDLE_MS: Final = 5000
 """For so long after it has asked for a task, a claimant may be preferred to others."""
 RECLAIM_MAX: Final = 100
@@ -184,7 +186,7 @@ def _claim_on_shard(
 def servable(
     namespace: str, shards: int, shard: int, claimant: Claimant
 ) -> Operation[list[tuple[str, str]]]:
-    """Returns queue and route of the ready tasks that fit the claimant, the most urgent first."""
+    """Returns queue and route of the most urgent ready tasks that fit the claimant."""
     ready: ReadyRoutes = yield list_ready_routes(shard, claimant.queues)
     if ready.has_preference:
         yield from _report_idle(namespace, shard, claimant)
@@ -197,11 +199,17 @@ def servable(
             with suppress(RedisUnreachable):
                 yield from flush_outboxes(namespace, shards, shard)
         ready = yield list_ready_routes(shard, claimant.queues)
-    return [
-        (queue, route)
-        for queue, routes in ready.routes.items()
-        for route in islice(filter(claimant.serves, routes), NAMES_MAX)
-    ]
+    found: list[tuple[str, str]] = []
+    for queue, page in ready.routes.items():
+        index = keys.ready_index(keys.root(namespace, shard), queue)
+        start, has_more = len(page), len(page) == ROUTES_PAGE // len(ready.routes)
+        routes = list(islice(filter(claimant.serves, page), ROUTES_MAX))
+        while has_more and not routes:
+            lists = yield RedisCommand(shard, ("ZRANGE", index, start, start + ROUTES_PAGE - 1))
+            start, has_more = start + len(lists), len(lists) == ROUTES_PAGE
+            routes = list(islice(filter(claimant.serves, routes_of(lists)), ROUTES_MAX))
+        found += [(queue, route) for route in routes]
+    return found
 
 
 def _report_idle(namespace: str, shard: int, claimant: Claimant) -> Operation[None]:

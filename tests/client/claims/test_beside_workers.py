@@ -36,6 +36,27 @@ def test_a_claim_by_role_leaves_plain_tasks_alone(client: Client) -> None:
     assert take(client, role="reviewer", names=["send_mail"]).name == "send_mail"
 
 
+def test_a_claim_reads_many_task_names_in_pages(new_server: Callable[..., Server]) -> None:
+    """No command reads all names, and priorities and tenants hold behind the first page."""
+    with coordq.connect(new_server().url) as client:
+        others = (word for number in range(2500) for word in (number, f"2other{number}@cook"))
+        client.engine.execute(0, "ZADD", keys.ready_index(root(client), "default"), *others)
+        low = client.tasks.enqueue("a", role="writer", priority="low")
+        normal = client.tasks.enqueue("b", role="writer", tenant="shop")
+        urgent = client.tasks.enqueue("c", role="writer", priority="critical")
+        client.engine.execute(0, "CONFIG", "SET", "slowlog-max-len", 10_000)
+        client.engine.execute(0, "CONFIG", "SET", "slowlog-log-slower-than", 0)
+
+        taken = [take(client, role="writer").id for _ in range(3)]
+
+        assert taken == [urgent.id, normal.id, low.id]
+        assert client.tasks.claim(me="ada", role="writer") is None
+        commands = [entry[3] for entry in client.engine.execute(0, "SLOWLOG", "GET", 10_000)]
+        spans = [one[2:4] for one in commands if one[0] == b"ZRANGE" and b"ready-index" in one[1]]
+        assert spans
+        assert all(0 <= int(last) - int(first) < 1000 for first, last in spans)
+
+
 def test_a_worker_has_time_to_come_back_after_an_outage(client: Client) -> None:
     """All leases have expired then, and a waiting claim may reach Redis before any heartbeat."""
     held = claim_as_worker(client)
