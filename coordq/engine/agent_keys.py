@@ -88,6 +88,11 @@ def claim_idle(root: str, worker: str) -> str:
     return f"{root}claim-idle:{worker}"
 
 
+def external_claimants(root: str) -> str:
+    """The last 200 agents outside workers that asked for tasks: ZSET for a day, on each shard."""
+    return f"{root}external-claimants"
+
+
 def expired_lease_seen(root: str) -> str:
     """The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."""
     return f"{root}expired-lease-seen"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
 from coordq.durations import format_duration
 from coordq.suggestions import closest
 from coordq.work.claim import can_serve
+from coordq.work.external_claim import Claimant
 from coordq.work.flow.builtin_names import BUILTIN, VERDICT
 from coordq.work.limits.limit import UNIQUE_KEY_LIMIT
 from coordq.work.limits.store import LimitWait
@@ -38,17 +39,23 @@ class ReadOnlyReason(Protocol):
 
 
 def explain_task(
-    details: TaskDetails, workers: Sequence[WorkerView], *, stopped: ReadOnlyReason | None = None
+    details: TaskDetails,
+    workers: Sequence[WorkerView],
+    *,
+    claimants: Iterable[Claimant] = (),
+    stopped: ReadOnlyReason | None = None,
 ) -> str:
     """Explain the state of a task.
 
-    workers: all that are alive. stopped: who made the fleet read-only, if it is.
+    workers: all that are alive. claimants: the agents outside workers that are at work.
+    stopped: who made the fleet read-only, if it is.
     """
     task = details.task
     if task.state is TaskState.READY and stopped is not None:
         return _explain_read_only(stopped)
     if task.state is TaskState.READY:
-        return _explain_ready_task(task, details, workers)
+        outside = sorted({one.name for one in claimants if one.takes(task.queue, task.spec.route)})
+        return _explain_ready_task(task, details, workers, outside)
     sentence = _EXPLAIN[task.state](task)
     if task.state is TaskState.FAILED and not details.retention.outcome_only:
         sentence += _how_to_retry(task)
@@ -131,7 +138,7 @@ def _explain_running(task: Task) -> str:
     if left <= 0:
         return (
             f"The lease of {task.worker} expired {format_duration(-left)} ago: it becomes ready "
-            "again as soon as a worker or supervisor notices."
+            "again as soon as a worker or supervisor notices, or an agent outside workers claims."
         )
     if task.name == VERDICT and task.progress:
         return f"It waits for judges. {task.progress.get('message', '')}{asked}"
@@ -141,8 +148,10 @@ def _explain_running(task: Task) -> str:
     )
 
 
-def _explain_ready_task(task: Task, details: TaskDetails, workers: Sequence[WorkerView]) -> str:
-    cause = _explain_ready(task, details, workers)
+def _explain_ready_task(
+    task: Task, details: TaskDetails, workers: Sequence[WorkerView], outside: list[str]
+) -> str:
+    cause = _explain_ready(task, details, workers, outside)
     if details.slots_kept_ms is None:
         return cause
     duration = (
@@ -156,18 +165,20 @@ def _explain_ready_task(task: Task, details: TaskDetails, workers: Sequence[Work
     )
 
 
-def _explain_ready(task: Task, details: TaskDetails, workers: Sequence[WorkerView]) -> str:
+def _explain_ready(
+    task: Task, details: TaskDetails, workers: Sequence[WorkerView], outside: list[str]
+) -> str:
     queue = details.queue
     if queue.paused:
         return f"Queue {task.queue!r} is paused. Resume it with `coordq queue resume {task.queue}`."
-    if unserved := explain_unserved(task.queue, task.spec.route, workers):
+    if not outside and (unserved := explain_unserved(task.queue, task.spec.route, workers)):
         return unserved
     serving = [worker for worker in workers if task.queue in _queues_of(worker)]
     able = [worker for worker in serving if _can_run(worker, task)]
     return (
         _explain_limit(details.limit_wait)
         if details.limit_wait
-        else _explain_position(task, details, able)
+        else _explain_position(task, details, able, outside)
     )
 
 
@@ -209,9 +220,11 @@ def _explain_not_accepting(able: Sequence[WorkerView]) -> str:
     return f"The workers that can do it are not taking new tasks: {causes}."
 
 
-def _explain_position(task: Task, details: TaskDetails, able: Sequence[WorkerView]) -> str:
+def _explain_position(
+    task: Task, details: TaskDetails, able: Sequence[WorkerView], outside: list[str]
+) -> str:
     accepting = [worker for worker in able if worker.info.get("state", "running") == "running"]
-    if not accepting:
+    if not accepting and not outside:
         return _explain_not_accepting(able)
     slots = sum(int(worker.info.get("slots", 0)) for worker in accepting)
     busy = sum(int(worker.info.get("running", 0)) for worker in accepting)
@@ -220,6 +233,9 @@ def _explain_position(task: Task, details: TaskDetails, able: Sequence[WorkerVie
         position = f"{task.position or 'many'} tasks are before it"
     ready = f"{details.queue.ready} are ready in {task.queue!r}"
     load = f"{busy} of {slots} slots of the {len(accepting)} workers that can do it are busy"
+    if outside:
+        agents = f"agents outside workers claim such tasks ({_list_some(outside)})"
+        load = f"{load}; also {agents}" if accepting else agents
     tenant_share = _explain_share(task, details.tenant_position) if details.tenant_position else ""
     if task.spec.tenant and not details.queue.fair:
         tenant_share = (

@@ -2,17 +2,61 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.ids import shard_of
-from coordq.work.claim import Claim, read_claim
+from coordq.json_fields import read_json
+from coordq.stored_data import check_shape
+from coordq.work.claim import Claim, can_serve, read_claim
+from coordq.work.flow.builtin_names import EXPAND, RESERVED, SYNTHESIZE
 from coordq.work.task import BY_LETTER, TaskState, unrecognized_record
 
 ROUTES_PAGE: Final = 1000
 """How many ready lists one call reads."""
+FLOW_STEPS: Final = (EXPAND, SYNTHESIZE)
+
+
+@dataclass(frozen=True, slots=True)
+class Claimant:
+    """An agent outside workers, and which tasks it takes."""
+
+    name: str
+    role: str
+    capabilities: tuple[str, ...]
+    names: tuple[str, ...]
+    """Of tasks; none: any."""
+    queues: tuple[str, ...]
+    lease_ms: int
+
+    @property
+    def takes_any(self) -> bool:
+        """Whether it has said nothing about its tasks, and so takes all that require nothing."""
+        return not (self.names or self.role or self.capabilities)
+
+    def takes(self, queue: str, route: str) -> bool:
+        """Whether it takes tasks of a queue and route."""
+        return queue in self.queues and self.serves(route)
+
+    def serves(self, route: str) -> bool:
+        """Whether it takes tasks of a route."""
+        name, _, requirement = route.partition("@")
+        names = FLOW_STEPS if name.startswith(RESERVED) else self.names
+        if not names and (requirement or self.takes_any):
+            names = (name,)
+        return can_serve(route, names, self.role, self.capabilities)
+
+
+def read_claimant(text: bytes) -> Claimant:
+    """Reads a claimant as `list_ready_routes` has stored it. Raises one of READ_ERRORS."""
+    name, role, *lists, lease_ms = read_json(text)
+    capabilities, names, queues = (tuple(check_shape(one, [str])) for one in lists)
+    return Claimant(
+        check_shape(name, str), check_shape(role, str), capabilities, names, queues, int(lease_ms)
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,14 +91,15 @@ def routes_of(lists: Sequence[bytes]) -> list[str]:
     return [one[1:].partition(b"~")[0].decode(errors="replace") for one in lists]
 
 
-def list_ready_routes(shard: int, queues: Sequence[str]) -> Call[ReadyRoutes]:
-    """Read the first routes of the ready tasks of up to 100 queues."""
+def list_ready_routes(shard: int, claimant: Claimant) -> Call[ReadyRoutes]:
+    """Read the first routes of the ready tasks of a claimant's queues, and note that it asked."""
+    queues, text = claimant.queues, json.dumps(astuple(claimant))
 
     def read(reply: Any) -> ReadyRoutes:
         routes = dict(zip(queues, map(routes_of, reply[0]), strict=True))
         return ReadyRoutes(routes, *map(bool, reply[1:]))
 
-    return Call("work/list_ready_routes", shard, (ROUTES_PAGE // len(queues), *queues), read)
+    return Call("work/list_ready_routes", shard, (text, ROUTES_PAGE // len(queues), *queues), read)
 
 
 def list_external_claims(shard: int, cursor: int) -> Call[tuple[int, dict[bytes, str]]]:

@@ -3,8 +3,9 @@ work/list_ready_routes: returns which kinds of tasks are ready, for a claimant t
 
 KEYS[1]  root      prefix of every key of the shard
 
-ARGV[1]  limit     how many lists of each queue
-ARGV[2...]         queues, at most 100
+ARGV[1]  claimant  JSON: who asks, and for which tasks; ZSET external-claimants keeps the latest 200 for `coordq why`
+ARGV[2]  limit     how many lists of each queue
+ARGV[3...]         queues, at most 100
 
 Returns  {{{list, ...}, ...}, expired, due, outbox, preference}
          list      for each queue its first ready lists, the most urgent first, as work/claim reads them
@@ -34,8 +35,17 @@ local function may_reclaim()
   return #expired > 0
 end
 
+-- pcall: claims go on when Redis is full
+local function note_claimant()
+  local key = KEYS[1] .. 'external-claimants'
+  if type(redis.pcall('ZADD', key, string.format('%.0f', now), ARGV[1])) ~= 'number' then return end
+  redis.call('ZREMRANGEBYRANK', key, 0, -201)
+  redis.call('PEXPIRE', key, 86400000)
+end
+
+note_claimant()
 local due = #redis.call('ZRANGEBYSCORE', KEYS[1] .. 'due', '-inf', now, 'LIMIT', 0, 1)
-local lists, last = {}, string.format('%.0f', tonumber(ARGV[1]) - 1)
-for i = 2, #ARGV do lists[i - 1] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last) end
+local lists, last = {}, string.format('%.0f', tonumber(ARGV[2]) - 1)
+for i = 3, #ARGV do lists[i - 2] = redis.call('ZRANGE', KEYS[1] .. 'ready-index:' .. ARGV[i], 0, last) end
 return { lists, may_reclaim() and 1 or 0, due, redis.call('EXISTS', KEYS[1] .. 'outboxes'),
   redis.call('EXISTS', KEYS[1] .. 'claim-preference') }

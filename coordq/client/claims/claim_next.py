@@ -11,7 +11,6 @@ import math
 import random
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 from uuid import uuid4
@@ -45,14 +44,20 @@ from coordq.work.claim import (
     Claim,
     ClaimRequest,
     ClaimResult,
-    can_serve,
     claim,
     join_routes,
     read_route,
 )
-from coordq.work.external_claim import ROUTES_PAGE, ReadyRoutes, list_ready_routes, routes_of
+from coordq.work.external_claim import (
+    FLOW_STEPS,
+    ROUTES_PAGE,
+    Claimant,
+    ReadyRoutes,
+    list_ready_routes,
+    routes_of,
+)
 from coordq.work.finish import TaskOutcome, finish
-from coordq.work.flow.builtin_names import EXPAND, RESERVED, SYNTHESIZE
+from coordq.work.flow.builtin_names import SYNTHESIZE
 from coordq.work.heartbeat import reclaim_expired
 from coordq.work.promote import promote_due
 from coordq.work.shards.permits import claim_permitted, grant_permits
@@ -73,7 +78,6 @@ FULL_DELAY_MS: Final = 1000
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 100
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
-FLOW_STEPS: Final = (EXPAND, SYNTHESIZE)
 _FINAL_ERRORS: Final = (
     *READ_ERRORS,
     UnrecognizedData,
@@ -84,32 +88,6 @@ _FINAL_ERRORS: Final = (
     StaleClaim,
 )
 """Errors of one task, which no retry repairs."""
-
-
-@dataclass(frozen=True, slots=True)
-class Claimant:
-    """An agent outside workers, and which tasks it takes."""
-
-    name: str
-    role: str
-    capabilities: tuple[str, ...]
-    names: tuple[str, ...]
-    """Of tasks; none: any."""
-    queues: tuple[str, ...]
-    lease_ms: int
-
-    @property
-    def takes_any(self) -> bool:
-        """Whether it has said nothing about its tasks, and so takes all that require nothing."""
-        return not (self.names or self.role or self.capabilities)
-
-    def serves(self, route: str) -> bool:
-        """Whether it takes tasks of a route."""
-        name, _, requirement = route.partition("@")
-        names = FLOW_STEPS if name.startswith(RESERVED) else self.names
-        if not names and (requirement or self.takes_any):
-            names = (name,)
-        return can_serve(route, names, self.role, self.capabilities)
 
 
 def make_claimant(
@@ -187,7 +165,7 @@ def servable(
     namespace: str, shards: int, shard: int, claimant: Claimant
 ) -> Operation[list[tuple[str, str]]]:
     """Returns queue and route of the most urgent ready tasks that fit the claimant."""
-    ready: ReadyRoutes = yield list_ready_routes(shard, claimant.queues)
+    ready: ReadyRoutes = yield list_ready_routes(shard, claimant)
     if ready.has_preference:
         yield from _report_idle(namespace, shard, claimant)
     if ready.has_expired_leases or ready.has_due or ready.has_outbox:
@@ -198,7 +176,7 @@ def servable(
         if shards > 1:
             with suppress(RedisUnreachable):
                 yield from flush_outboxes(namespace, shards, shard)
-        ready = yield list_ready_routes(shard, claimant.queues)
+        ready = yield list_ready_routes(shard, claimant)
     found: list[tuple[str, str]] = []
     for queue, page in ready.routes.items():
         index = keys.ready_index(keys.root(namespace, shard), queue)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from coordq import clock
+from coordq.client.claims.external_agents import active_claimants
 from coordq.client.operations.flow_lookup import get
 from coordq.client.operations.limits import list_limits
 from coordq.client.operations.operation import Operation, RedisCommand
@@ -44,7 +45,9 @@ def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
     stopped: bytes | None = yield RedisCommand(
         shard, ("GET", keys.read_only(keys.root(namespace, shard)))
     )
-    return explain(details, seen.workers, stopped=parse_read_only(stopped))
+    is_ready = details.task.state is TaskState.READY
+    claimants = (yield from active_claimants(namespace, shards)) if is_ready else set()
+    return explain(details, seen.workers, claimants=claimants, stopped=parse_read_only(stopped))
 
 
 def _explain_flow(namespace: str, shards: int, flow_id: str) -> Operation[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from coordq.client.claims.external_agents import external_holders
 from coordq.client.consensus import fleet_settings
 from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.operation import Operation, RedisCommand
@@ -26,7 +27,6 @@ from coordq.names import check_name
 from coordq.number_validation import is_whole
 from coordq.phi_accrual import SUSPECT_BEATS
 from coordq.wording import join_names
-from coordq.work.external_claim import list_external_claims
 from coordq.work.heartbeat import ReleasedPage, release_worker_claims
 
 EXPECTED_MAX = 1_000_000
@@ -48,15 +48,8 @@ def agent_stats(namespace: str, shards: int) -> Operation[tuple[AgentStats, ...]
     infos: list[dict[str, object]] = yield agent_statistics.get_worker_infos()
     reports: dict[str, dict[str, object]] = yield get_leader_reports("rates")
     stored = yield RedisCommand(0, ("HGETALL", agent_keys.agent_totals(keys.root(namespace, 0))))
-    holders: dict[bytes, str] = {}
-    for shard in range(shards):
-        cursor = None
-        while cursor != 0:
-            cursor, page = yield list_external_claims(shard, cursor or 0)
-            holders |= page
-    return agent_statistics.summarize(
-        infos, reports.get("rates"), read_totals(stored), holders.values()
-    )
+    holders = yield from external_holders(shards)
+    return agent_statistics.summarize(infos, reports.get("rates"), read_totals(stored), holders)
 
 
 def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:

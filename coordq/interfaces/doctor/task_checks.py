@@ -7,6 +7,8 @@ from contextlib import suppress
 from itertools import chain, count, islice
 from typing import TYPE_CHECKING, Final
 
+from coordq.client.claims.external_agents import active_claimants
+from coordq.client.operations.run_operation import run_operation
 from coordq.engine import keys
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.interfaces.doctor.finding import DoctorFinding, finding
@@ -15,6 +17,7 @@ from coordq.work.explain_task import explain_unserved
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
+    from coordq.work.external_claim import Claimant
     from coordq.work.queue import WorkerView
     from coordq.work.task import Task
 
@@ -43,13 +46,25 @@ def _unserved(client: Client) -> Iterator[DoctorFinding]:
         for shard in range(client.engine.shards)
     )
     scheduled = client.tasks.list(state="scheduled", limit=SCHEDULED_MAX) if stats.workers else []
+    claimants = _claimants(client)
     seen: set[tuple[str, str]] = set()
     for task in chain(ready, scheduled):
         kind = (task.queue, task.spec.route)
-        if kind not in seen and (why := explain_unserved(*kind, stats.workers)):
+        if kind not in seen and (why := _why_unserved(*kind, stats.workers, claimants)):
             message = f"{task.name} cannot run, such as {task.id}: {why}"
             yield finding("tasks", "warn", message, task=task.name, queue=task.queue, id=task.id)
         seen.add(kind)
+
+
+def _claimants(client: Client) -> set[Claimant]:
+    return run_operation(client.engine, active_claimants(client.namespace, client.engine.shards))
+
+
+def _why_unserved(
+    queue: str, route: str, workers: Sequence[WorkerView], claimants: set[Claimant]
+) -> str:
+    is_claimed = any(one.takes(queue, route) for one in claimants)
+    return "" if is_claimed else explain_unserved(queue, route, workers)
 
 
 def _unserved_ready_tasks(
@@ -87,12 +102,13 @@ def _ready_tasks(client: Client, shard: int, key: str) -> Iterator[Task]:
 def check_schedules(client: Client) -> Iterator[DoctorFinding]:
     """Reports schedules that do not fire, or whose task no live worker can run."""
     views, workers = client.schedules.list(), client.workers.list()
+    claimants = _claimants(client)
     problems: dict[str, list[str]] = {}
     for view in views:
         unserved = ""
         if view.state == "active":
             spec = view.schedule.task_request(0, shard=0).template.spec
-            unserved = explain_unserved(spec.queue, spec.route, workers)
+            unserved = _why_unserved(spec.queue, spec.route, workers, claimants)
         for problem in filter(None, (view.problem, view.warning, unserved)):
             problems.setdefault(problem, []).append(view.name)
     for problem, names in problems.items():

@@ -11,6 +11,7 @@ from coordq import Client, Flow
 from coordq.engine import agent_keys, keys
 from coordq.errors import StaleClaim
 from coordq.fleet.agents.registry import get_agents
+from coordq.interfaces.doctor.task_checks import check_tasks
 from coordq.work.claim import Claim, ClaimRequest, claim
 from tests.client.claims.test_claimed_tasks import expire, root, take
 from tests.servers import Server
@@ -55,6 +56,26 @@ def test_a_claim_reads_many_task_names_in_pages(new_server: Callable[..., Server
         spans = [one[2:4] for one in commands if one[0] == b"ZRANGE" and b"ready-index" in one[1]]
         assert spans
         assert all(0 <= int(last) - int(first) < 1000 for first, last in spans)
+
+
+def test_why_names_the_agents_that_would_take_a_task(client: Client) -> None:
+    """An agent counts after it has asked and while it holds a task, and only for what fits it."""
+    key = agent_keys.external_claimants(root(client))
+    client.engine.execute(0, "ZADD", key, 1, b"\xff", 1, "[1, 2, 3, 4, 5, 6]")
+    first, second, other = (client.tasks.enqueue("a", role=role).id for role in "wwx")
+    held = take(client, role="w")
+    waits = "agents outside workers claim such tasks (ada)."
+
+    assert client.tasks.why(first).startswith("It is running on ada")
+    assert client.tasks.why(second).endswith(waits)
+    assert client.tasks.why(other).startswith("No worker is alive")
+    assert [one.facts["id"] for one in check_tasks(client)] == [other]
+    client.engine.execute(0, "ZUNIONSTORE", key, 1, key, "WEIGHTS", 0)  # all asked long ago
+    assert client.tasks.why(second).endswith(waits)
+    held.finish()
+    assert client.tasks.why(second).startswith("No worker is alive")
+    take(client, role="w").release()
+    assert client.tasks.why(second).endswith(waits)
 
 
 def test_a_worker_has_time_to_come_back_after_an_outage(client: Client) -> None:

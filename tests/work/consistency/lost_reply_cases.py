@@ -378,13 +378,14 @@ def get_namespace_stats(shard: ShardClient) -> tuple[Call[Any], Check]:
 
 @case
 def list_ready_routes(shard: ShardClient) -> tuple[Call[Any], Check]:
-    """It only reads."""
+    """It reads, and notes who asks."""
     shard.enqueue()
+    claimant = external_claim.Claimant("ada", "", (), (), ("default",), 60_000)
 
     def check(ready: Any) -> None:
         assert len(ready.routes["default"]) == shard.queue().ready == 1
 
-    return external_claim.list_ready_routes(0, ["default"]), check
+    return external_claim.list_ready_routes(0, claimant), check
 
 
 @case
