@@ -68,6 +68,16 @@ def track_record_times(root: str) -> str:
     return f"{root}track-records:times"
 
 
+def task_summaries(root: str) -> str:
+    """The last success and failure of each agent at each task name: HASH; shard 0 only."""
+    return f"{root}task-summaries"
+
+
+def task_summary_times(root: str) -> str:
+    """When the task of each of the at most 2,000 summaries ended: ZSET; shard 0 only."""
+    return f"{root}task-summaries:times"
+
+
 def recorder_settings(root: str) -> str:
     """The rules for events in memory, and the head start of better agents: HASH; shard 0 only."""
     return f"{root}recorder:settings"

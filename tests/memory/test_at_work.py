@@ -50,6 +50,20 @@ def test_past_work_outlives_the_task_by_a_rule(client: Client) -> None:
     assert [one.id for one in client.memory.past_work("shipped")] == [before.id]
 
 
+def test_past_work_outlives_the_task_without_a_rule(client: Client) -> None:
+    """The last success and failure stay, without arguments, and no search finds them."""
+    *_, succeeded, failed = ids = run(client, "bob", "deploy", "sfsf")
+    record_all(client)
+    assert len(client.memory.past_work()) == len(ids)
+    client.engine.execute(0, "DEL", *(f"{root(client)}t:{one}" for one in ids))
+
+    assert {one.id: (one.author, one.content) for one in client.memory.past_work("deploy")} == {
+        succeeded: ("bob", "Task deploy succeeded"),
+        failed: ("bob", "Task deploy failed: Exception: the cache is full"),
+    }
+    assert client.memory.search("deploy") == []
+
+
 def test_snapshots_outlive_their_plan(client: Client) -> None:
     """The leader takes one, and the next leader no second one within ten minutes."""
     with client.plans.open("release", me="ada") as plan:

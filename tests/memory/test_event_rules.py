@@ -16,6 +16,7 @@ from coordq import Client
 from coordq.client.memory.at_work import recorder_settings
 from coordq.client.memory.at_work.claim_preference import set_preference
 from coordq.client.memory.at_work.event_recorder import record
+from coordq.client.memory.at_work.task_summaries import read_summaries
 from coordq.client.operations.run_operation import run_operation
 from coordq.engine import agent_keys, keys, scripts
 from coordq.errors import CoordqError, MemoryFull, Refused, StaleEpoch
@@ -142,6 +143,7 @@ def test_a_damaged_record_harms_only_itself(client: Client, junk: bytes) -> None
         agent_keys.recorder_settings: ("rule:a", "head-start"),
         agent_keys.recorder_cursors: ("0",),
         agent_keys.track_records: ("ada deploy", "bob deploy", "x"),
+        agent_keys.task_summaries: ("ada deploy failed", "bob deploy failed", "x"),
         agent_keys.claim_preference: (" ", "ada"),
     }.items():
         for field in fields:
@@ -157,13 +159,17 @@ def test_a_damaged_record_harms_only_itself(client: Client, junk: bytes) -> None
 
 
 def test_rules_and_track_records_are_bounded(client: Client) -> None:
-    """The oldest track records go; a rule too many is refused."""
+    """The oldest track records and summaries go; a rule too many is refused."""
     for number in range(100):
         client.memory.set_rule(f"r{number}")
     runs = [TrackRecord(f"a{number}", "deploy", "s", number) for number in range(2005)]
-    client.engine.run(record(1, 0, (b"", b"1-1"), runs, ()))
+    ended = [f'a deploy{n} failed {n} ["t{n}", "q", "text", 1]' for n in range(2005)]
+    ended.append('a deploy2004 failed 1 ["older", "q", "text", 1]')
+    client.engine.run(record(1, 0, (b"", b"1-1"), runs, (), summaries=ended))
 
     assert set(client.memory.track_records()) == set(runs[5:])
+    summaries = run_operation(client.engine, read_summaries(client.namespace))
+    assert {one.id for one in summaries} == {f"t{number}" for number in range(5, 2005)}
     with pytest.raises(Refused, match="100 rules"):
         client.memory.set_rule("more")
     assert [client.memory.delete_rule("r1"), client.memory.delete_rule("r1")] == [True, False]

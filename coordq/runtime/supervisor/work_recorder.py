@@ -1,4 +1,4 @@
-"""Keeps the fleet's work in memory: events by rule, and the track records of agents.
+"""Keeps the fleet's work in memory: events by rule, task summaries, and track records.
 
 While a fleet uses no memory it reads no events, and only asks every few seconds whether it does.
 """

@@ -1,4 +1,4 @@
-"""Turns the events of one shard into track records, and into the entries that rules ask for.
+"""Turns the events of one shard into track records, task summaries, and the entries of rules.
 
 The cursor is stored with the entries, and one script moves both. So a new leader goes on exactly
 where the last one stopped, and a failover of Redis loses both or neither.
@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from coordq.client.memory.at_work.recorder_settings import RecorderSettings, get_settings
 from coordq.client.memory.at_work.task_entries import event_entry
+from coordq.client.memory.at_work.task_summaries import summarize
 from coordq.client.memory.at_work.track_records import AgentResolver, OpenRuns, count_runs
 from coordq.client.operations.agents import update_directory
 from coordq.client.operations.operation import PAGE, Operation, RedisCommand
@@ -44,6 +45,8 @@ def record(
     span: tuple[bytes, bytes],
     runs: Iterable[TrackRecord],
     entries: Iterable[MemoryEntry],
+    *,
+    summaries: Iterable[str] = (),
 ) -> Call[bool]:
     """Stores what the events after `span[0]` up to `span[1]` gave, if the cursor is still there.
 
@@ -61,7 +64,9 @@ def record(
 
     lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
     added = (value for entry in entries for value in calls.add(entry).args)
-    return Call("recorder/record", 0, (epoch, shard, *span, lines, *added), read)
+    return Call(
+        "recorder/record", 0, (epoch, shard, *span, lines, "\n".join(summaries), *added), read
+    )
 
 
 class EventRecorder:
@@ -71,7 +76,7 @@ class EventRecorder:
         self, namespace: str, shard: int, epoch: int, directory: Directory, counts: Counter[str]
     ) -> None:
         self._key = keys.events(keys.root(namespace, shard))
-        self._shard, self._epoch = shard, epoch
+        self._namespace, self._shard, self._epoch = namespace, shard, epoch
         self._directory, self._counts = directory, counts
         self._runs = OpenRuns()
         self._cursor: bytes | None = None
@@ -123,7 +128,10 @@ class EventRecorder:
                 entries += yield from _entries_of(event, agent, settings)
             if len(entries) >= ENTRIES_PER_CALL or stream_entry is page[-1]:
                 span = cursor, stream_entry[0]
-                if not (yield record(self._epoch, self._shard, span, count_runs(events), entries)):
+                runs = count_runs(events)
+                ended = yield from summarize(self._namespace, self._shard, events)
+                call = record(self._epoch, self._shard, span, runs, entries, summaries=ended)
+                if not (yield call):
                     return None
                 self._counts["entries"] += len(entries)
                 cursor, events, entries = stream_entry[0], [], []

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Final
 
 from coordq.client.memory.at_work.assignment import Assignment
-from coordq.client.memory.at_work.task_entries import describe, event_data
+from coordq.client.memory.at_work.task_entries import describe, ended_entry
 from coordq.client.memory.at_work.track_records import AgentResolver
 from coordq.client.operations.agents import update_directory
 from coordq.client.operations.operation import Operation, RedisCommand, chunks
@@ -17,7 +17,6 @@ from coordq.ids import shard_of
 from coordq.progress import parse_progress
 from coordq.similarity.tokenizer import STOP_WORDS, words
 from coordq.state.memory.entry import MemoryEntry
-from coordq.state.memory.rule import TASK_EVENT_TAG
 from coordq.work import queries
 from coordq.work.task import Task, TaskState
 
@@ -80,17 +79,8 @@ def ended_tasks(shards: int, directory: Directory) -> Operation[list[MemoryEntry
             for task in page.tasks:
                 agent = resolver.agent_of(task.worker or "", task.name)
                 more = {"queue": task.queue, "version": task.version, "at_ms": task.since_ms}
-                found.append(
-                    MemoryEntry(
-                        task.id,
-                        describe(task.name, state.value, task, payloads=True),
-                        tags=(TASK_EVENT_TAG, state.value),
-                        data=event_data(task.id, task.name, state.value, agent, **more),
-                        author=agent or None,
-                        tier="cold",
-                        created_us=task.since_ms * 1000,
-                    )
-                )
+                text = describe(task.name, state.value, task, payloads=True)
+                found.append(ended_entry(task.id, task.name, state.value, agent, text, **more))
     return found
 
 

@@ -40,6 +40,21 @@ def event_data(task_id: str, name: str, kind: str, agent: str, **more: Any) -> d
     return {"task_id": task_id, "task": name, "event": kind, "agent": agent or None, **more}
 
 
+def ended_entry(
+    task_id: str, name: str, kind: str, agent: str, text: str, **more: Any
+) -> MemoryEntry:
+    """Returns an entry that is not stored, with its task's id. more: queue, version and at_ms."""
+    return MemoryEntry(
+        task_id,
+        text,
+        tags=(TASK_EVENT_TAG, kind),
+        data=event_data(task_id, name, kind, agent, **more),
+        author=agent or None,
+        tier="cold",
+        created_us=more["at_ms"] * 1000,
+    )
+
+
 def event_entry(
     rule: MemoryRule, event: Event, agent: str, task: Task | None
 ) -> MemoryEntry | None:

@@ -14,6 +14,7 @@ from coordq.client.memory.at_work import (
     fleet_state,
     plan_snapshots,
     recorder_settings,
+    task_summaries,
     track_records,
 )
 from coordq.client.memory.at_work.assignment import Assignment
@@ -78,13 +79,15 @@ class MemoryAtWork(APIBase):
     def past_work(self, text: str = "", *, limit: int = 10) -> list[MemoryEntry]:
         """Returns what happened to tasks: the best match of `text` first, then the latest.
 
-        These are the events that rules have kept, and each shard's last 200 succeeded and 200
-        failed tasks while their records exist. An entry made from a record has the task's id.
+        These are the events that rules have kept; each shard's last 200 succeeded and 200 failed
+        tasks while their records exist; and the last success and failure of each agent at each task
+        name, which the leader keeps like `track_records`. The last two have the task's id.
         `data` has task_id, task, queue, event, agent and at_ms.
         """
         kept = self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
         ended = self._run(fleet_state.ended_tasks(self._shards, self._directory))
-        return fleet_state.merge_past_work(text, kept, ended)[:limit]
+        summaries = self._run(task_summaries.read_summaries(self._namespace))
+        return fleet_state.merge_past_work(text, kept, summaries + ended)[:limit]
 
     def track_records(self) -> list[TrackRecord]:
         """Returns how the last 32 runs of each agent at each task ended, by agent and task.
