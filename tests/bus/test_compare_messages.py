@@ -108,6 +108,7 @@ def test_received_messages_are_compared_and_logged(
         "concurrent",
         "unknown",
     ]
+    assert got[4].clock is None  # only `causal=` adds one
     assert got[2].compare(got[0]) is coordq.CausalRelation.AFTER
     assert f"published {got[1].id} in t: {bob.publisher}#1 [{ada.publisher}=" in caplog.text
     assert f"{cy.publisher} saw in t: {got[1].clock}" in caplog.text
