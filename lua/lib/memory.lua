@@ -3,7 +3,7 @@ lib/memory: reads and changes the entries of the agents' memory; shard 0 only. N
 
 The id of an entry is its digest. HASH memory:known has the state of each entry in any tier: the FIELDS below, with
 spaces between them. The text is in HASH memory:entry:<id>, until it moves to the cold store. STREAM memory:changes
-has ids only, so that nothing forgotten can be read there.
+has ids only, so that nothing forgotten can be read there. A state's `bytes` are those of its text and vector in Redis.
 ]]
 local memory = { root = KEYS[1] .. 'memory:' }
 do
@@ -15,6 +15,10 @@ do
   }
   local PATTERN = '^' .. string.rep('(%d+) ', NUMBERS) .. '([%d.e-]+) (%l+) ' .. string.rep('([^ ]*) ', 4) .. '(.*)$'
   local CHANGES_MAX, NONCES_MAX, NONCE_US = 10000, 200000, 3600 * 1000000
+  -- What Redis needs beside the data, in bytes: for a state, for the key of a text, for an item of another key.
+  local STATE_BYTES, TEXT_BYTES, ITEM_BYTES = 220, 600, 110
+  local MAXMEMORY_SHARE = 0.25
+  local limit, used
 
   function memory.whole(number) return string.format('%.0f', number) end
 
@@ -26,13 +30,64 @@ do
     if type(total) ~= 'number' or total <= 0 then redis.call('HDEL', root .. key, field) end
   end
 
+  -- Returns a counter of memory:totals. A damaged one is 0, so that it does not stop all adds.
+  function memory.total(field)
+    local total = tonumber(redis.call('HGET', root .. 'totals', field) or 0) or 0
+    return total >= 0 and total < 2 ^ 40 and total or 0
+  end
+
+  -- Returns how many bytes of Redis the memory may use; 0 without maxmemory.
+  function memory.limit()
+    if not limit then
+      local ok, info = pcall(redis.call, 'INFO', 'memory') -- fakeredis has no INFO
+      limit = math.ceil(MAXMEMORY_SHARE * tonumber(ok and string.match(info, '\nmaxmemory:(%d+)') or 0))
+    end
+    return limit
+  end
+
+  -- Estimates how many bytes the memory uses; 0 without maxmemory. Within a script the answer stays the same.
+  function memory.used()
+    if not used and memory.limit() > 0 then
+      local items = redis.call('ZCARD', root .. 'nonces') + redis.call('ZCARD', root .. 'forgotten')
+      items = items + redis.call('XLEN', root .. 'changes') + redis.call('HLEN', root .. 'counts')
+      used = memory.total('size') + ITEM_BYTES * items
+    end
+    return used or 0
+  end
+
+  -- Returns whether so many more bytes, in so many more entries, are within the limit.
+  function memory.fits(bytes, entries)
+    return memory.limit() == 0 or memory.used() + bytes + entries * (STATE_BYTES + TEXT_BYTES) <= limit
+  end
+
+  -- Returns the length of a capped key: `most`, or less on a small Redis.
+  local function cap(most)
+    return memory.limit() == 0 and most or math.min(most, math.max(1000, math.floor(limit / 1000)))
+  end
+
+  -- Returns what an entry adds to the counters: its group, the bytes of hot and warm, and all its bytes in Redis.
+  local function counted(state)
+    local size = STATE_BYTES + #state.namespace + #state.scope + #state.tags
+    if state.bytes > 0 then size = size + TEXT_BYTES + state.bytes end
+    return { group = group(state), bytes = state.tier == 'cold' and 0 or state.bytes, size = size }
+  end
+
+  local function recount(old, new)
+    if old.group ~= new.group then
+      count('counts', old.group, -1)
+      count('counts', new.group, 1)
+    end
+    count('totals', 'bytes', (new.bytes or 0) - (old.bytes or 0))
+    count('totals', 'size', (new.size or 0) - (old.size or 0))
+  end
+
   -- Returns the state of an entry; nil if there is none, or it is damaged.
   function memory.read(id)
     local values = { string.match(redis.call('HGET', root .. 'known', id) or '', PATTERN) }
     if not tonumber(values[NUMBERS + 1] or '') then return nil end
     local state = {}
     for at, name in ipairs(FIELDS) do state[name] = at <= NUMBERS and tonumber(values[at]) or values[at] end
-    state.counted_group, state.counted_bytes = group(state), state.bytes
+    state.counted = counted(state)
     return state
   end
 
@@ -51,17 +106,14 @@ do
   -- Stores a state, and keeps the counters right. The version stays, and clients are not notified.
   function memory.write(id, state)
     redis.call('HSET', root .. 'known', id, memory.encode(state))
-    if state.counted_group ~= group(state) then
-      count('counts', state.counted_group, -1)
-      count('counts', group(state), 1)
-    end
-    count('totals', 'bytes', state.bytes - (state.counted_bytes or 0))
-    state.counted_group, state.counted_bytes = group(state), state.bytes
+    local old = state.counted or {}
+    state.counted = counted(state)
+    recount(old, state.counted)
   end
 
   -- Makes the clients read an entry again. The time tells this change from one that a failover has lost.
   function memory.changed(id)
-    redis.call('XADD', root .. 'changes', 'MAXLEN', '~', CHANGES_MAX, '*', id, memory.whole(now_us))
+    redis.call('XADD', root .. 'changes', 'MAXLEN', '~', cap(CHANGES_MAX), '*', id, memory.whole(now_us))
   end
 
   -- Stores a state under a new version, and notifies the clients. Versions are times, which say what is newest.
@@ -83,7 +135,7 @@ do
     redis.call('ZREM', root .. 'warm', id)
     if not (keep_body and state) then drop_body(id) end
     if not state then return memory.changed(id) end
-    state.tier, state.bytes = 'cold', 0
+    state.tier, state.bytes = 'cold', keep_body and state.bytes or 0
     memory.update(id, state, true)
   end
 
@@ -122,10 +174,7 @@ do
     redis.call('ZREM', root .. 'review', id)
     redis.call('ZREM', root .. 'hot', id)
     redis.call('ZREM', root .. 'warm', id)
-    if state then
-      count('counts', state.counted_group, -1)
-      count('totals', 'bytes', -state.bytes)
-    end
+    if state then recount(state.counted, {}) end
     memory.changed(id)
   end
 
@@ -156,7 +205,7 @@ do
     local key = root .. 'nonces'
     redis.call('ZADD', key, memory.whole(now_us - now_us % 2 + result), nonce)
     local old = redis.call('ZCOUNT', key, '-inf', memory.whole(now_us - NONCE_US))
-    local surplus = math.min(10, math.max(old, redis.call('ZCARD', key) - NONCES_MAX))
+    local surplus = math.min(10, math.max(old, redis.call('ZCARD', key) - cap(NONCES_MAX)))
     if surplus > 0 then redis.call('ZREMRANGEBYRANK', key, 0, surplus - 1) end
   end
 end

@@ -5,16 +5,11 @@ It takes the ARGV of memory/add, which may be the parameter of a function, and r
 ]]
 local root, nonce, id, body, old_id = memory.root, ARGV[1], ARGV[2], ARGV[3], ARGV[10]
 local key, ttl_ms = root .. 'entry:' .. id, tonumber(ARGV[9])
-local state, stored = memory.live(id), memory.row(id)[3]
-
-local function total_bytes()
-  local total = tonumber(redis.call('HGET', root .. 'totals', 'bytes') or 0) or 0
-  return total < 2 ^ 40 and total or 0 -- a damaged counter must not stop all adds
-end
+local state, stored, vector = memory.live(id), unpack(memory.row(id), 3, 4)
 
 local function reply(new)
-  local warm = redis.call('ZCARD', root .. 'warm')
-  return { 'ok', new, state and memory.encode(state) or '', stored ~= body and stored or '', warm, total_bytes() }
+  local held = { redis.call('ZCARD', root .. 'warm'), memory.total('bytes'), memory.used(), memory.limit() }
+  return { 'ok', new, state and memory.encode(state) or '', stored ~= body and stored or '', unpack(held) }
 end
 
 local earlier = memory.earlier_result(nonce)
@@ -62,11 +57,14 @@ end
 if #all_tags(kept or state) > tonumber(ARGV[13]) then return { 'tags' } end
 
 local tier = ttl_ms > 0 and state.expires_ms > 0 and 'hot' or 'warm'
-local bytes = stored == '' and #body or #stored
+local bytes = stored == '' and #body or #stored + #vector
 if tier ~= state.tier then
   local too_many = redis.call('ZCARD', root .. tier) >= tonumber(ARGV[11])
-  if too_many or total_bytes() - state.bytes + bytes > tonumber(ARGV[12]) then return { 'full', tier } end
+  local others = memory.total('bytes') - (state.counted and state.counted.bytes or 0)
+  if too_many or others + bytes > tonumber(ARGV[12]) then return { 'full', tier } end
 end
+local needs_room = stored == '' or #table.concat(all_tags(state), ',') > #state.tags
+if needs_room and not memory.fits(#body, 1) then return { 'maxmemory', memory.limit(), tier } end
 
 if stored == '' then
   redis.call('UNLINK', key)

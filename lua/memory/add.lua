@@ -16,15 +16,17 @@ ARGV[8]  tags        with commas between them
 ARGV[9]  ttl_ms      0 for an entry that stays
 ARGV[10] supersedes  the id of the entry that this one replaces, or ''
 ARGV[11] tier_max    how many entries may be hot, and how many warm
-ARGV[12] bytes_max   of the bodies of both together
+ARGV[12] bytes_max   of the bodies and vectors of both together
 ARGV[13] tags_max    of one entry
 
-Returns  {'ok', new, state, body, warm, bytes}
+Returns  {'ok', new, state, body, warm, bytes, used, limit}
            new       1 or 0
            state     see lib/memory; '' if the call is repeated after the entry has gone
            body      '' unless the stored one is different
            warm, bytes  what Redis holds now
-         {'full', tier}, {'tags'}, and for ARGV[10] {'missing'} or {'superseded', by}: nothing was stored
+           used, limit  bytes of the memory's share of maxmemory; 0 without that
+         {'full', tier}, {'maxmemory', limit, tier}, {'tags'}, and for ARGV[10] {'missing'} or {'superseded', by}:
+           nothing was stored
 ]]
 --- @include lib/clock
 --- @include lib/memory

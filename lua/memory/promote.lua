@@ -23,6 +23,6 @@ redis.call('HSET', root .. 'entry:' .. id, 'body', ARGV[4], 'embedder', ARGV[5],
 redis.call('ZADD', root .. 'warm', memory.whole(now_us), id)
 redis.call('ZADD', root .. 'indexed', 0, id)
 redis.call('ZREM', root .. 'review', id)
-state.tier, state.bytes = 'warm', #ARGV[4]
+state.tier, state.bytes = 'warm', #ARGV[4] + #ARGV[6]
 memory.update(id, state, true)
 return 1

@@ -21,7 +21,7 @@ for at = 4, #ARGV, 2 do
   if memory.forgotten(id) == 0 and redis.call('HSETNX', known, id, ARGV[at + 1]) == 1 then
     local state = memory.read(id)
     if state then
-      state.counted_group, restored = nil, restored + 1
+      state.counted, restored = nil, restored + 1
       memory.write(id, state)
     else
       redis.call('HDEL', known, id)

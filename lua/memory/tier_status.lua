@@ -3,16 +3,17 @@ memory/tier_status: returns which cold store the fleet uses, and how full the wa
 
 KEYS[1]  root        prefix of every key of the shard
 
-Returns  {identity, shown, now_ms, used, warm, dropped}
+Returns  {identity, shown, now_ms, used, warm, dropped, used_bytes, limit_bytes}
          identity    of the store; 'redis' without one; '' until the first entry becomes cold
          used        0 if the fleet has no memory
          dropped     cold entries that were deleted for want of a store
+         used_bytes, limit_bytes  of the memory's share of maxmemory; 0 without that
 ]]
 --- @include lib/clock
-local root = KEYS[1] .. 'memory:'
+--- @include lib/memory
+local root = memory.root
 local used = redis.call('EXISTS', root .. 'known', root .. 'forgotten', root .. 'store')
-if used == 0 then return { '', '', now, 0, 0, 0 } end
+if used == 0 then return { '', '', now, 0, 0, 0, 0, 0 } end
 local store = redis.call('HMGET', root .. 'store', 'identity', 'shown')
-local dropped = tonumber(redis.call('HGET', root .. 'totals', 'dropped') or 0) or 0
 local warm = redis.call('ZCARD', root .. 'warm')
-return { store[1] or '', store[2] or '', now, 1, warm, dropped }
+return { store[1] or '', store[2] or '', now, 1, warm, memory.total('dropped'), memory.used(), memory.limit() }

@@ -35,8 +35,8 @@ for at = 7, #ARGV, ENTRY_ARGS do
   entries[#entries + 1], size = { unpack(ARGV, at, at + ENTRY_ARGS - 1) }, size + #ARGV[at + 2]
 end
 if entries[1] then
-  local bytes = tonumber(redis.call('HGET', memory.root .. 'totals', 'bytes') or 0) or 0
-  bytes = (bytes < 2 ^ 40 and bytes or 0) + size -- a damaged counter is 0, as in lib/memory_add
+  if not memory.fits(size, #entries) then return 'full' end
+  local bytes = memory.total('bytes') + size
   local warm = redis.call('ZCARD', memory.root .. 'warm') + #entries
   if warm > tonumber(entries[1][11]) or bytes > tonumber(entries[1][12]) then return 'full' end
 end

@@ -19,6 +19,7 @@ from coordq.client.sync_api.state.memory import MemoryAPI
 from coordq.errors import CoordqError, MemoryEntryNotFound
 from coordq.state.memory import calls
 from coordq.state.memory.entry import ENTRY_BYTES_MAX
+from tests.models import encoder
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -197,6 +198,16 @@ def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url
         assert texts(other.memory.using(embedder=topics).search("deploy")) == found
     assert seen == ["deploy"]
     assert (memory.embed(), memory.using(embedder="lexical").embed()) == (0, 4)
+
+
+def test_the_model_finds_an_entry_that_shares_no_word(memory: MemoryAPI) -> None:
+    """They are less similar than routing demands. An entry on another subject is left out."""
+    memory = memory.using(embedder=encoder())
+    wanted = memory.add("Friday deploys fail at the cache step")
+    memory.add("Lunch is at noon")
+    memory.embed()
+
+    assert [one.id for one in memory.search("why do releases break")] == [wanted.id]
 
 
 def test_a_vector_does_not_make_an_entry_newer(memory: MemoryAPI) -> None:

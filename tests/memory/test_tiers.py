@@ -482,6 +482,12 @@ def test_the_benchmarks_run(redis_url: str) -> None:
     assert set(benchmark.duplicates(redis_url, processes=1, facts=20).values()) == {0}
 
 
+@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+def test_the_benchmark_of_postgres_runs(redis_url: str, store: str) -> None:
+    """It builds the indexes after the rows."""
+    assert len(benchmark.searches(redis_url, hot=0, warm=0, cold=9, count=2, postgres=store)) == 3
+
+
 def test_rows_that_are_out_of_date_do_not_shorten_a_search(tiers: Tiers) -> None:
     """The best rows belong to entries that are warm again. Those count no use either."""
     memory, texts = tiers.memory, [f"port {n}" for n in range(40)]

@@ -19,6 +19,9 @@ TEXT_MAX: Final = 2000
 """Characters of a text that are embedded."""
 RETRY_S: Final = 600.0
 """After so long a model that could not be loaded is tried again."""
+MODEL_THRESHOLD: Final = 0.18
+"""The least similarity by the model of `[semantic]`: 220 of the 221 tuning questions have it with
+their entry. Routing needs more, because a wrong route costs more than a wrong result in a list."""
 BATCH: Final = 4
 _log = logging.getLogger("coordq")
 
@@ -60,8 +63,9 @@ class MemoryEmbedder:
                 self.ranking = f"words, because the embedder failed: {error}"
                 _log.warning("memory is searched by %s", self.ranking)
             else:
-                self.name = loaded.model if isinstance(loaded, SentenceEncoder) else loaded.name
-                self.threshold = loaded.threshold
+                self.name, self.threshold = loaded.name, loaded.threshold
+                if isinstance(loaded, SentenceEncoder):
+                    self.name, self.threshold = loaded.model, MODEL_THRESHOLD
                 self.ranking = f"words and meaning ({self.name})"
                 self._embedder = loaded
         return self._embedder is not None

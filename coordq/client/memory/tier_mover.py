@@ -19,11 +19,11 @@ from coordq.client.operations.operation import Operation, chunks
 from coordq.engine.memory import memory_keys
 from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol, unpack_vector
 from coordq.errors import CoordqError, RedisFull
-from coordq.state.memory import calls, tier_calls
+from coordq.state.memory import calls, retention, tier_calls
 from coordq.state.memory.entry import AddedEntry, MemoryEntry, StoredEntry
 from coordq.state.memory.retention import WARM_STRENGTH, merge_key, strength, surplus
 from coordq.state.memory.rows import to_row
-from coordq.state.memory.tier_calls import BATCH, Action, Sized
+from coordq.state.memory.tier_calls import BATCH, Action, Sized, TierStatus
 from coordq.state.memory.validation import TAGS_MAX
 from coordq.stored_data import read_each
 
@@ -56,9 +56,15 @@ class TierMover:
     def is_overdue(self, added: AddedEntry) -> bool:
         """Whether the warm tier is so far over its limits that no leader seems to work."""
         limits = self._cold.limits
-        return added.entry.tier == "warm" and (
-            added.warm_entries > 1.1 * limits.warm or added.redis_bytes > 1.5 * limits.warm_bytes
-        )
+        over = added.warm_entries > 1.1 * limits.warm or added.redis_bytes > 1.5 * limits.warm_bytes
+        return added.near_limit or (over and added.entry.tier == "warm")
+
+    def is_due(self) -> Operation[bool]:
+        """Whether the leader should not wait for its next round."""
+        status: TierStatus = yield tier_calls.tier_status()
+        near_limit = retention.is_near_limit(status.used_bytes, status.limit_bytes)
+        can_move = status.warm > 0 and (yield from self._cold.chosen()).store is not None
+        return status.warm > 1.02 * self._cold.limits.warm or (near_limit and can_move)
 
     def make_room(self) -> Operation[None]:
         """Lets one client at a time move the surplus of the warm tier. Errors are logged."""
@@ -96,7 +102,7 @@ class TierMover:
         if not status.has_store and (yield from cold.blocking(store.page, "", 1)):
             yield from cold.bind()
         after = yield cold.command("HGET", memory_keys.memory_store, "restore_after")
-        if after is None:
+        if after is None or status.used_bytes > status.limit_bytes:
             return False
         rows = yield from cold.blocking(store.page, after.decode(errors="replace"), BATCH)
         entries = [stored.entry for stored in read_stored(rows)]
@@ -106,8 +112,8 @@ class TierMover:
 
     def _demote(self, sized: Sized) -> Operation[None]:
         cold, limits = self._cold, self._cold.limits
-        now_ms = (yield tier_calls.tier_status()).now_ms
-        leaving = self._not_warm([one for one in sized if one[0].tier == "warm"], now_ms)
+        now_ms, room = yield from self._time_and_room(sized)
+        leaving = self._not_warm([one for one in sized if one[0].tier == "warm"], now_ms, room)
         still_here = [entry for entry, _ in sized if entry.tier == "cold"]
         if not leaving and not still_here:
             return
@@ -124,13 +130,27 @@ class TierMover:
                 "%d memory entries are deleted from %s", dropped, (yield from cold.describe())
             )
 
-    def _not_warm(self, sized: Sized, now_ms: int) -> list[MemoryEntry]:
+    def _time_and_room(self, sized: Sized) -> Operation[tuple[int, int | None]]:
+        """Returns the time, and the bytes that `maxmemory` leaves for the warm tier.
+
+        Without a store that is None, as without `maxmemory`: a move would free nothing.
+        """
+        status: TierStatus = yield tier_calls.tier_status()
+        if not status.limit_bytes or (yield from self._cold.chosen()).store is None:
+            return status.now_ms, None
+        return status.now_ms, retention.warm_room(sized, status.used_bytes, status.limit_bytes)
+
+    def _not_warm(self, sized: Sized, now_ms: int, room: int | None) -> list[MemoryEntry]:
         strong: Sized = []
         weak: Sized = []
         for one in sized:
             (weak if strength(one[0], now_ms) < WARM_STRENGTH else strong).append(one)
         limits = self._cold.limits
-        return [one[0] for one in weak] + surplus(strong, now_ms, limits.warm, limits.warm_bytes)
+        over = surplus(strong, now_ms, limits.warm, limits.warm_bytes)
+        if room is not None:
+            in_redis = [(entry, size + retention.TEXT_BYTES) for entry, size in strong]
+            over = max(over, surplus(in_redis, now_ms, limits.warm, room), key=len)
+        return [one[0] for one in weak] + over
 
     def _archive(
         self, store: MemoryStoreProtocol, identity: str, entries: list[MemoryEntry]
@@ -160,14 +180,15 @@ class TierMover:
         cold = self._cold
         ids = yield cold.command("ZRANGE", memory_keys.memory_review, 0, REVIEW_MAX)
         warm = [one for one in sized if one[0].tier == "warm"]
+        now_ms, room = yield from self._time_and_room(sized)
         for batch in chunks(ids, BATCH):
             store, status = yield from cold.open()
             states = yield cold.command("HMGET", memory_keys.memory_known, *batch)
             known = [pair for pair in zip(batch, states, strict=True) if pair[1]]
             entries = read_each("memory entry", tier_calls.without_text, known)
             found = yield from self._with_texts(store, [e for e in entries if e.tier == "cold"])
-            warm += [(one.entry, len(calls.encode_body(one.entry).encode())) for one in found]
-            staying = {entry.id for entry in self._not_warm(warm, status.now_ms)}
+            warm += [(one.entry, _size(one)) for one in found]
+            staying = {entry.id for entry in self._not_warm(warm, now_ms, room)}
             if store is not None:
                 yield from cold.blocking(_copy, store, found)
             for one in found:
@@ -216,6 +237,10 @@ def _entries_in_redis() -> Operation[Sized]:
         after, page = yield tier_calls.list_states(after or b"")
         sized += page
     return sized
+
+
+def _size(stored: StoredEntry) -> int:
+    return len(calls.encode_body(stored.entry).encode()) + len(stored.vector)
 
 
 def _copy(store: MemoryStoreProtocol, found: Sequence[StoredEntry]) -> tuple[list[str], list[str]]:

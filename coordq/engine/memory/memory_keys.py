@@ -44,7 +44,7 @@ def memory_counts(root: str) -> str:
 
 
 def memory_totals(root: str) -> str:
-    """The `bytes` of hot and warm memory, entries `dropped`, the `embedder` of cold ones: HASH."""
+    """`bytes` of hot and warm memory, `size` of all, entries `dropped`, cold `embedder`: HASH."""
     return f"{root}memory:totals"
 
 

@@ -14,9 +14,10 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
+from weakref import WeakSet
 
 from coordq import clock
 from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, unpack_vector
@@ -60,8 +61,9 @@ SELECT n, id, version, text, type, scope, namespace, tags, importance, agreement
     embedder, coalesce(vector, x'')
 FROM entries CROSS JOIN bodies USING (n) LEFT JOIN vectors ON key = vector_key WHERE """
 _IN: Final = "IN (SELECT value FROM json_each(?))"
-_inherited: list[object] = []
-"""Connections of the parent process. SQLite forbids even closing them after a fork."""
+_stores: Final[WeakSet[SQLiteStore]] = WeakSet()
+_stores_lock: Final = threading.Lock()
+_forking: Final = threading.local()
 
 
 def has_full_text() -> bool:
@@ -82,10 +84,11 @@ class SQLiteStore:
 
     def __init__(self, path: str | Path = IN_MEMORY) -> None:
         self._path = str(path)
-        self._pid = os.getpid()
         self._lock = threading.Lock()
         self._connection: sqlite3.Connection | None = None
         self._cache = VectorCache()
+        with _stores_lock:
+            _stores.add(self)
 
     def identity(self) -> str:
         with self._transaction() as db:
@@ -179,22 +182,22 @@ class SQLiteStore:
             return {found[:3]: found[3] for found in db.execute(query)}
 
     def close(self) -> None:
-        self._check_fork()
         with self._lock:
             if self._connection is not None:
                 self._connection.close()
             self._connection, self._cache = None, VectorCache()
 
-    def _check_fork(self) -> None:
-        if self._pid != os.getpid():
-            self._pid, self._lock = os.getpid(), threading.Lock()
-            if self._path != IN_MEMORY:
-                _inherited.append(self._connection)
-                self._connection, self._cache = None, VectorCache()
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Waits for the running call, closes the file, and lets no call begin within the block."""
+        with self._lock:
+            if self._connection is not None and self._path != IN_MEMORY:
+                self._connection.close()
+                self._connection = None
+            yield
 
     @contextmanager
     def _transaction(self, mode: str = "DEFERRED") -> Iterator[sqlite3.Connection]:
-        self._check_fork()
         with self._lock:
             try:
                 db = self._connection = self._connection or _connect(self._path)
@@ -221,6 +224,24 @@ class SQLiteStore:
         while block := added.fetchmany(BLOCK):
             self._cache.extend(block)
         return self._cache
+
+
+def _before_fork() -> None:
+    """A child inherits SQLite's record of file locks, but not the locks.
+
+    So with a file open, the parent would later delete the log to which the child commits.
+    """
+    held = _forking.held = ExitStack()
+    held.enter_context(_stores_lock)
+    for store in list(_stores):
+        held.enter_context(store.paused())
+
+
+def _after_fork() -> None:
+    vars(_forking).pop("held", ExitStack()).close()
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)
 
 
 def _connect(path: str) -> sqlite3.Connection:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 UNUSED_S: Final = 30.0
 CHECK_S: Final = 2.0
 MAINTAIN_S: Final = 60.0
-"""All entries in Redis are judged so often, and whenever the warm tier is 2 % over its limit."""
+"""All entries in Redis are judged so often, and whenever `TierMover.is_due`."""
 PAGE_PAUSE_S: Final = 0.05
 
 
@@ -57,7 +57,7 @@ class MemoryJanitor(LeaderService):
             return UNUSED_S
         from coordq.client.memory.cold_tier import ColdTier
         from coordq.client.memory.tier_mover import TierMover
-        from coordq.state.memory import calls, tier_calls
+        from coordq.state.memory import calls
 
         if self._tiers is None:
             cold = ColdTier(term.engine.address, asyncio.to_thread)
@@ -68,8 +68,7 @@ class MemoryJanitor(LeaderService):
             return PAGE_PAUSE_S if await run(mover.restore()) else UNUSED_S
         expired = await term.run(calls.expire())
         purged = await run(cold.purge())
-        is_full = (await term.run(tier_calls.tier_status())).warm > 1.02 * cold.limits.warm
-        if is_full or clock.monotonic() >= self._maintained_at + MAINTAIN_S:
+        if await run(mover.is_due()) or clock.monotonic() >= self._maintained_at + MAINTAIN_S:
             await run(mover.maintain())
             self._maintained_at = clock.monotonic()
         more = await run(mover.restore())

@@ -15,6 +15,7 @@ from coordq.ids import new_id
 from coordq.json_fields import read_json
 from coordq.state.memory import validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry, StoredEntry
+from coordq.state.memory.retention import is_near_limit
 from coordq.stored_data import check_shape, read_each, read_int, read_ms
 
 SHARD: Final = 0
@@ -94,9 +95,9 @@ def add(
     def read_reply(reply: list[Any]) -> AddedEntry:
         if reply[0] != b"ok":
             raise _refusal(reply, supersedes or entry.id)
-        _, new, state, body, warm, size = reply
+        _, new, state, body, warm, size, *share = reply
         fields = (read_state(state) if state else {}) | (_read_body(body) if body else {})
-        return AddedEntry(replace(entry, **fields), bool(new), warm, size)
+        return AddedEntry(replace(entry, **fields), bool(new), warm, size, is_near_limit(*share))
 
     identity = (entry.id, encode_body(entry), entry.namespace, entry.scope, entry.type)
     options = (entry.importance, ",".join(entry.tags), validation.ttl_ms(ttl, entry.type))
@@ -116,6 +117,8 @@ def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
             id=entry_id,
             superseded_by=detail,
         )
+    if reason == b"maxmemory":
+        return _over_share("The entry was", int(reply[1]), detail)
     if reason == b"tags":
         return InvalidOption(
             f"The entry is known, and would have more than {validation.TAGS_MAX} tags with those "
@@ -127,6 +130,15 @@ def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
         f"The {detail} tier of the memory is full, and the entry was not stored. Forget entries, "
         f"or {advice}.",
         tier=detail,
+    )
+
+
+def _over_share(subject: str, limit_bytes: int, tier: str) -> MemoryFull:
+    return MemoryFull(
+        f"{subject} not stored: the memory may use a quarter of Redis's maxmemory "
+        f"({limit_bytes:,} bytes), so that tasks have room. Raise maxmemory, forget entries, or "
+        "check that COORDQ_MEMORY_STORE names a cold store that works.",
+        tier=tier,
     )
 
 
@@ -195,7 +207,12 @@ def use(
     return Call("memory/use", SHARD, args, lambda rows: read_each("memory entry", read_row, rows))
 
 
-def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[int]:
-    """Stores the vectors of up to PAGE entries, by id."""
+def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[None]:
+    """Stores the vectors of up to PAGE entries, by id. Raises MemoryFull."""
+
+    def read_reply(exceeded: int) -> None:
+        if exceeded:
+            raise _over_share("The vectors were", exceeded, "warm")
+
     pairs: chain[str | bytes] = chain.from_iterable(vectors.items())
-    return Call("memory/set_vectors", SHARD, (embedder, *pairs), int)
+    return Call("memory/set_vectors", SHARD, (embedder, *pairs), read_reply)

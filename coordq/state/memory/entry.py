@@ -56,7 +56,7 @@ class MemoryEntry(JSONFields):
 class AddedEntry(JSONFields):
     """The result of adding to the memory."""
 
-    JSON_HIDDEN: ClassVar[tuple[str, ...]] = ("warm_entries", "redis_bytes")
+    JSON_HIDDEN: ClassVar[tuple[str, ...]] = ("warm_entries", "redis_bytes", "near_limit")
 
     entry: MemoryEntry
     created: bool
@@ -65,6 +65,8 @@ class AddedEntry(JSONFields):
     """How many entries are warm now, in all namespaces."""
     redis_bytes: int = field(default=0, repr=False, compare=False)
     """The size of all hot and warm entries."""
+    near_limit: bool = field(default=False, repr=False, compare=False)
+    """Whether the memory has nearly used up its share of Redis's `maxmemory`."""
 
     @property
     def id(self) -> str:

@@ -24,6 +24,8 @@ HALF_LIFE_MS: Final = 7 * 86_400_000
 """Of an entry that was added once and never used."""
 WARM_STRENGTH: Final = 0.05
 """A weaker entry becomes cold."""
+TEXT_BYTES: Final = 600
+"""What Redis needs for a text beside its own bytes, as in lua/lib/memory.lua."""
 MERGED_CHARACTERS_MAX: Final = 2000
 _ARTICLE: Final = re.compile(r"(?<!\S)(?:[Tt]he|[Aa]n|^A|a) (?!few|little)(?=[^\W\d_])")
 _CONTRACTION: Final = re.compile(r"\b(do|does|did|is|are|was|were|has|have|should|must)n't\b")
@@ -76,6 +78,17 @@ def surplus(
         if at == most or most_bytes < 0:
             return [entry for entry, _ in ordered[at:]]
     return []
+
+
+def is_near_limit(used_bytes: int, limit_bytes: int) -> bool:
+    """Whether the memory uses so much of its share of `maxmemory` that entries must move now."""
+    return used_bytes > 0.85 * limit_bytes
+
+
+def warm_room(sized: Iterable[tuple[MemoryEntry, int]], used_bytes: int, limit_bytes: int) -> int:
+    """The bytes that the warm tier may have, so that 30 % of the share of `maxmemory` are free."""
+    warm = sum(size + TEXT_BYTES for entry, size in sized if entry.tier == "warm")
+    return round(0.7 * limit_bytes) - (used_bytes - warm)
 
 
 def merge_key(entry: MemoryEntry) -> str:

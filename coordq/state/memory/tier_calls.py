@@ -20,7 +20,7 @@ IN_REDIS: Final = "redis"
 """In place of the identity of a store, for a fleet that has none."""
 Action = Literal["archive", "drop", "purge", "review"]
 Sized = list[tuple[MemoryEntry, int]]
-"""Entries without their text, each with the bytes of that."""
+"""Entries without their text, each with the bytes of that and of its vector."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,8 @@ class TierStatus:
     used: int
     warm: int
     dropped: int
+    used_bytes: int
+    limit_bytes: int
 
     @property
     def has_store(self) -> bool:

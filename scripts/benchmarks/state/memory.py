@@ -2,7 +2,7 @@
 
 Texts have 20 of nearly 20,000 words, as frequent as in a language (Zipf's law, without 100 stop
 words); a question has three words of a text. Vectors have 768 numbers, like those of the default
-model, but come from a table: the time that a model needs for the question is not included.
+model, but come from a table: the time that a model needs for the question is printed apart.
 Cold entries are written straight to the store and made known to Redis; all else uses the client.
 """
 
@@ -14,7 +14,7 @@ import sys
 import tempfile
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache, partial
 from hashlib import blake2b
@@ -25,15 +25,18 @@ from unittest.mock import patch
 import numpy as np
 
 import coordq
+from benchmarks.state.memory_quality import read_questions
 from benchmarks.state.postgres_server import MISSING, PostgresServer, find_postgres
 from coordq import clock, settings
 from coordq.client.memory.cold_tier import ColdTier
+from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.operations.operation import chunks
 from coordq.client.operations.run_operation import run_operation
 from coordq.engine import keys
-from coordq.engine.memory.rows import pack_vector
+from coordq.engine.memory.rows import MemoryRow, pack_vector
 from coordq.ids import new_id
 from coordq.similarity.embedder import CallableEmbedder
+from coordq.similarity.sentence_encoder import installed
 from coordq.state.memory import tier_calls
 from coordq.state.memory.entry import StoredEntry, new_entry
 from coordq.state.memory.rows import to_row
@@ -49,12 +52,22 @@ with coordq.connect(sys.argv[1], namespace=sys.argv[2]) as client:
 
 
 def memory(url: str) -> dict[str, float]:
-    """Returns the figures of searches with SQLite, and the duplicates."""
-    return searches(url) | duplicates(url)
+    """Returns the figures of searches with SQLite, the duplicates, and the time of the model."""
+    return searches(url) | duplicates(url) | (model_times() if installed() else {})
+
+
+def model_times(count: int = 100) -> dict[str, float]:
+    """Times the default model on labelled questions. A search by meaning takes so much longer."""
+    embedder = MemoryEmbedder("semantic")
+    if not embedder.load():  # it has logged why
+        return {}
+    times = _times_ms(lambda text: embedder.embed([text]), read_questions("tuning")[:count])
+    title = "memory, the model embeds one question"
+    return {f"{title}, p50, ms": times[count // 2], f"{title}, p95, ms": times[count * 95 // 100]}
 
 
 def with_postgres(url: str) -> dict[str, float]:
-    """Returns the figures of cold searches with Postgres. Filling its index takes many minutes."""
+    """Returns the figures of cold searches with Postgres. Building its index takes minutes."""
     programs = find_postgres()
     if programs is None:
         raise SystemExit(MISSING)
@@ -100,7 +113,8 @@ def searches(
         for number in range(hot + warm):
             client.memory.add(_text(number), ttl=3600 if number < hot else None)
         by_meaning.embed()
-        _fill_cold(client, range(hot + warm, hot + warm + cold), vectors=True)
+        with _indexes_last(postgres, client.engine.namespace) if postgres else nullcontext():
+            _fill_cold(client, range(hot + warm, hot + warm + cold), vectors=True)
         for tier, start, size in (("hot", 0, hot), ("warm", hot, warm), ("cold", hot + warm, cold)):
             if not size:
                 continue
@@ -151,6 +165,33 @@ def _client(url: str, store: str = "") -> Iterator[coordq.Client]:
             coordq.connect(url, namespace=f"memory-{new_id()}") as client,
         ):
             yield client
+
+
+@contextmanager
+def _indexes_last(url: str, namespace: str) -> Iterator[None]:
+    """Builds the store's search indexes after the block, which is quicker than row by row."""
+    import psycopg
+
+    from coordq.engine.memory.postgres_store import PostgresStore
+
+    with closing(PostgresStore(url, namespace)) as store:  # the first vector creates its index
+        vector = pack_vector(_embed(["first"])[0])
+        store.put([MemoryRow("first", 1, "", "", "", embedder=EMBEDDER.name, vector=vector)])
+        store.forget({"first": 1})
+    with psycopg.connect(
+        url, autocommit=True, options=f"-c search_path={store.schema},public"
+    ) as db:
+        indexes = db.execute(
+            "SELECT indexname, indexdef FROM pg_indexes "
+            "WHERE schemaname = current_schema AND indexdef ~ 'USING (gin|hnsw)'"
+        ).fetchall()
+        for name, _ in indexes:  # an empty one keeps the store from creating it again
+            db.execute(f"DROP INDEX {name}; CREATE INDEX {name} ON vectors (id) WHERE false")
+        yield
+        db.execute("SET maintenance_work_mem = '512MB'; SET min_parallel_table_scan_size = 0")
+        for name, definition in indexes:
+            db.execute(f"DROP INDEX {name}; {definition}")
+        db.execute("VACUUM ANALYZE entries, vectors")
 
 
 def _text(number: int) -> str:

@@ -32,7 +32,7 @@ def memory_quality(url: str) -> dict[str, float]:
 def measure(url: str, half: str, embedder: Embedder | None) -> dict[str, float]:
     """Returns the shares of right answers for each ranking, and how far ours are ahead."""
     entries, labelled = _read("entries"), _read(half)
-    questions = [one["question"] for one in labelled]
+    questions = read_questions(half)
     answers = {
         PLAIN: _plain(entries, [_terms(question).split() for question in questions]),
         "plain without stop words": _plain(entries, [query_terms(one) for one in questions]),
@@ -53,6 +53,11 @@ def measure(url: str, half: str, embedder: Embedder | None) -> dict[str, float]:
             PLAIN, TOP
         )
     return figures
+
+
+def read_questions(half: str) -> list[str]:
+    """The texts of the labelled questions."""
+    return [one["question"] for one in _read(half)]
 
 
 def _read(name: str) -> list[Any]:

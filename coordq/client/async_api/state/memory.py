@@ -10,7 +10,7 @@ from copy import copy
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 from coordq.client.async_api.concurrency import per_loop, run_in_thread
 from coordq.client.async_api.state.memory_at_work import AsyncMemoryAtWork
@@ -21,6 +21,7 @@ from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import LIMIT_MAX, MemorySearch
 from coordq.client.memory.tier_mover import TierMover
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call
 from coordq.engine.memory.rows import RowFilter
 from coordq.errors import (
     InvalidMemoryEntry,
@@ -39,6 +40,7 @@ from coordq.state.memory.records import ConsensusRecord, ExpertVote
 from coordq.state.memory.retention import TierExplanation
 from coordq.state.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
 
+T = TypeVar("T")
 EMBED_S: Final = 0.25
 """For so long a search embeds entries that have no vector yet."""
 
@@ -122,15 +124,17 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def _store(
         self, entry: MemoryEntry, ttl: float | timedelta | None, supersedes: str = ""
     ) -> AddedEntry:
-        call = calls.add(entry, ttl=ttl, supersedes=supersedes)
-        try:
-            added = await self._engine.run(call)
-        except MemoryFull:
-            await self._run(self._mover.make_room())
-            added = await self._engine.run(call)
+        added = await self._with_room(calls.add(entry, ttl=ttl, supersedes=supersedes))
         if self._mover.is_overdue(added):
             await self._run(self._mover.make_room())
         return added
+
+    async def _with_room(self, call: Call[T]) -> T:
+        try:
+            return await self._engine.run(call)
+        except MemoryFull:
+            await self._run(self._mover.make_room())
+            return await self._engine.run(call)
 
     async def get(self, entry_id: str, /) -> MemoryEntry:
         """Returns an entry of any tier, scope and namespace, also a superseded one.
@@ -246,7 +250,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         if search.text.strip() and embedder.enabled and await run_in_thread(embedder.load):
             (search.vector,) = await run_in_thread(lambda: embedder.embed([search.text]))
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
-            with suppress(RedisFull, ReadOnly):
+            with suppress(RedisFull, ReadOnly, MemoryFull):
                 await self._embed_some()
         while True:
             async with self._index.get().current() as index:
@@ -261,6 +265,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
 
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
+
+        Raises MemoryFull.
         """
         done: set[str] = set()
         if await run_in_thread(self._embedder.load):
@@ -281,7 +287,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         vectors = await run_in_thread(
             lambda: self._embedder.embed_rows(rows[: calls.PAGE], EMBED_S)
         )
-        await self._engine.run(calls.set_vectors(name, vectors))
+        await self._with_room(calls.set_vectors(name, vectors))
         return set(vectors)
 
     async def trace(

@@ -12,7 +12,7 @@ from copy import copy
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 from coordq.client.memory import operations
 from coordq.client.memory.cold_tier import ColdTier
@@ -22,6 +22,7 @@ from coordq.client.memory.tier_mover import TierMover
 from coordq.client.sync_api.concurrency import per_loop, run_in_thread
 from coordq.client.sync_api.state.memory_at_work import MemoryAtWork
 from coordq.client.sync_api.state.memory_index import MemoryIndex
+from coordq.engine.call import Call
 from coordq.engine.memory.rows import RowFilter
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
@@ -41,6 +42,7 @@ from coordq.state.memory.records import ConsensusRecord, ExpertVote
 from coordq.state.memory.retention import TierExplanation
 from coordq.state.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
 
+T = TypeVar("T")
 EMBED_S: Final = 0.25
 """For so long a search embeds entries that have no vector yet."""
 
@@ -124,15 +126,17 @@ class MemoryAPI(MemoryAtWork):
     def _store(
         self, entry: MemoryEntry, ttl: float | timedelta | None, supersedes: str = ""
     ) -> AddedEntry:
-        call = calls.add(entry, ttl=ttl, supersedes=supersedes)
-        try:
-            added = self._engine.run(call)
-        except MemoryFull:
-            self._run(self._mover.make_room())
-            added = self._engine.run(call)
+        added = self._with_room(calls.add(entry, ttl=ttl, supersedes=supersedes))
         if self._mover.is_overdue(added):
             self._run(self._mover.make_room())
         return added
+
+    def _with_room(self, call: Call[T]) -> T:
+        try:
+            return self._engine.run(call)
+        except MemoryFull:
+            self._run(self._mover.make_room())
+            return self._engine.run(call)
 
     def get(self, entry_id: str, /) -> MemoryEntry:
         """Returns an entry of any tier, scope and namespace, also a superseded one.
@@ -248,7 +252,7 @@ class MemoryAPI(MemoryAtWork):
         if search.text.strip() and embedder.enabled and run_in_thread(embedder.load):
             (search.vector,) = run_in_thread(lambda: embedder.embed([search.text]))
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
-            with suppress(RedisFull, ReadOnly):
+            with suppress(RedisFull, ReadOnly, MemoryFull):
                 self._embed_some()
         while True:
             with self._index.get().current() as index:
@@ -263,6 +267,8 @@ class MemoryAPI(MemoryAtWork):
 
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
+
+        Raises MemoryFull.
         """
         done: set[str] = set()
         if run_in_thread(self._embedder.load):
@@ -281,7 +287,7 @@ class MemoryAPI(MemoryAtWork):
         if not rows:
             return set()
         vectors = run_in_thread(lambda: self._embedder.embed_rows(rows[: calls.PAGE], EMBED_S))
-        self._engine.run(calls.set_vectors(name, vectors))
+        self._with_room(calls.set_vectors(name, vectors))
         return set(vectors)
 
     def trace(
