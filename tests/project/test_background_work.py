@@ -36,7 +36,6 @@ def test_only_read_json_parses_stored_json() -> None:
         "runtime/executor/isolated_process.py",
         "runtime/logs.py",
         "similarity/word_vectors.py",
-        "state/plans/loro_document.py",  # what loro exports; it converts every error
         "work/handlers/type_codec.py",
         "work/payload.py",
     }

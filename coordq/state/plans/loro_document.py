@@ -6,10 +6,11 @@ So errors become UnrecognizedData here, and a document that a delta has broken i
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple
+
+from pydantic_core import from_json
 
 from coordq.errors import InvalidSetting, UnrecognizedData
 
@@ -84,9 +85,20 @@ class LoroDocument:
         self._doc = self._loro.LoroDoc()
         if self._texts:
             self._doc.import_(self._texts)
-        if self._applied:
-            self._doc.import_batch(self._applied)
+        self._import_each(self._applied)
         self._doc.peer_id = self.peer
+        self._had_gap = False
+
+    def _import_each(self, blobs: Iterable[bytes]) -> Clock:
+        """Returns the ends of what had to wait. loro's `import_batch` decodes each blob twice."""
+        ends: Clock = {}
+        self._doc.detach()  # so the values are computed once, and not for each blob
+        for blob in blobs:
+            if (pending := self._doc.import_(blob).pending) is not None:
+                for peer, (_, end) in pending.inner().items():
+                    ends[peer] = max(end, ends.get(peer, 0))
+        self._doc.attach()
+        return ends
 
     @property
     def waiting(self) -> bool:
@@ -158,7 +170,7 @@ class LoroDocument:
     @_converted_errors()
     def parents(self) -> dict[tuple[int, int], list[tuple[int, int]]]:
         """By peer and counter, the operations of other peers that an operation follows directly."""
-        log = json.loads(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
+        log = from_json(self._doc.export_json_updates(self._start_vector, self._doc.oplog_vv))
         found = {}
         for change in log["changes"]:
             ids = (one.split("@") for one in (change["id"], *change["deps"]))
@@ -236,16 +248,19 @@ class LoroDocument:
     @_converted_errors()
     def _import(self, blobs: tuple[bytes, ...]) -> ImportResult:
         before = self._doc.oplog_vv
-        pending = self._doc.import_batch(list(blobs)).pending
+        pending = self._import_each(blobs)
         after = self._doc.oplog_vv
         if after.get_last(self.peer) != before.get_last(self.peer):
             raise ValueError("a delta claims to come from this replica")
-        log = json.loads(self._doc.export_json_updates(before, after))
+        log = from_json(self._doc.export_json_updates(before, after))
         imported = self._read(log)
-        if pending is not None and len(self._waiting) < WAITING_MAX:
-            self._waiting[blobs] = {peer: end for peer, (_, end) in pending.inner().items()}
-        if log["changes"]:
+        if pending and len(self._waiting) < WAITING_MAX:
+            self._waiting[blobs] = pending
+        self._had_gap |= bool(pending)
+        if log["changes"] and self._had_gap:  # what was applied is not what these blobs have
             self._applied.append(self._doc.export(self._loro.ExportMode.Updates(before)))
+        elif log["changes"]:
+            self._applied += blobs
         if self._waiting:
             clock = self.clock()
             self._waiting = {
