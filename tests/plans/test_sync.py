@@ -15,7 +15,13 @@ import pytest
 import coordq
 from coordq import CoordqError, clock
 from coordq.client.plans.operations import CHUNK_BYTES
-from coordq.errors import InvalidOption, InvalidPlanEdit, PlanNotFound, RedisUnreachable
+from coordq.errors import (
+    ClientClosed,
+    InvalidOption,
+    InvalidPlanEdit,
+    PlanNotFound,
+    RedisUnreachable,
+)
 from tests.plans.plan_fleet import PlanFleet, settle
 from tests.waiting import wait_until
 
@@ -192,7 +198,7 @@ def test_a_forked_process_opens_its_own_replica(fleet: PlanFleet) -> None:
 
     if (pid := os.fork()) == 0:
         try:
-            with pytest.raises(InvalidPlanEdit, match="fork"):
+            with pytest.raises(ClientClosed, match="fork"):
                 ada.add("inherited")
             with fleet.open("child") as own:
                 own.add("own")

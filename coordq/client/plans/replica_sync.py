@@ -35,10 +35,6 @@ class ReplicaSync:
         self.cursor = stored.cursor
         self.replica = operations.new_replica(me, stored.snapshot, options.window_ms)
         self.is_deleted = False
-        self.acknowledged = 0
-        """How many edits Redis has confirmed."""
-        self.resets = 0
-        """How often the replica has met a trim or a loss."""
         self._own_conflicts: dict[str, PlanConflict] = {}
         self._other_conflicts: dict[str, PlanConflict] = {}
         self._reported: set[str] = set()
@@ -65,7 +61,6 @@ class ReplicaSync:
             page = yield calls.exchange(self.cursor, batch.data, batch.edits)
             if page.verdict == "stored":
                 self.replica.acknowledge(batch.upto)
-                self.acknowledged += batch.edits
         else:
             return
         yield from self._follow(page)
@@ -150,7 +145,7 @@ class ReplicaSync:
             self.replica.take_conflicts()  # the replica that trimmed has reported them
             self._own_conflicts, self._other_conflicts = {}, {}
         self.replica.rebase(stored.snapshot, stored.deltas)
-        self.cursor, self.resets, self._reported = stored.cursor, self.resets + 1, set()
+        self.cursor, self._reported = stored.cursor, set()
 
     def _merge(self, deltas: Sequence[bytes]) -> None:
         if deltas and (refused := self.replica.merge(deltas)):

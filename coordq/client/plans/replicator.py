@@ -8,12 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import threading
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
@@ -31,6 +30,8 @@ R = TypeVar("R")
 BATCH_PAUSE_MAX_S: Final = 0.02
 SEALED_PAUSE_S: Final = 0.02
 RETRY_S: Final = 0.5
+CLOSE_TRIM_S: Final = 10.0
+"""How long `close` lets a trim go on, in case Redis is away."""
 DIGEST_SHARE: Final = 0.02
 """The share of the time that comparing digests may take: it reads the whole plan."""
 WATCHED_MAX: Final = 10_000
@@ -74,7 +75,7 @@ class Replicator:
     def check_open(self) -> None:
         """Raises ClientClosed or PlanNotFound if edits can no longer be sent."""
         if self.is_inherited:
-            raise ClientClosed(f"Plan {self.name!r} was opened before a fork. Open it again.")
+            raise _inherited_error(self.name)
         if self.is_closed:
             raise ClientClosed(f"Plan {self.name!r} is closed. Open it again.")
         if self.steps.is_deleted:
@@ -134,16 +135,12 @@ class Replicator:
 
     async def sync(self) -> None:
         """Returns when Redis has all edits made so far, and the replica all that Redis had."""
-        steps, resets, target = self.steps, -1, 0
-        await self._step(steps.receive)
-        while steps.has_unsent:
-            if resets != steps.resets:  # edits were repeated, so they are counted anew
-                resets, target = steps.resets, steps.acknowledged + self.replica.unsent
-            if steps.acknowledged >= target:
-                break  # the rest was made after the call
+        last = self.replica.last_number
+        await self._step(self.steps.receive)
+        while not self.replica.is_acknowledged(last):
             await self._send()
         with suppress(RedisFull):
-            await self._step(steps.report)
+            await self._step(self.steps.report)
 
     async def report_all(self) -> None:
         """Syncs, and stores every conflict that this replica has found."""
@@ -177,6 +174,7 @@ class Replicator:
         with self.replica.lock:
             self.replica.read_only = "it is closed; open it again"
         try:
+            await self._wait_for_own_trim()
             await self._tasks.close()
             if self.steps.has_unsent and not (self.is_closed or self.steps.is_deleted):
                 self.is_online = True
@@ -189,6 +187,13 @@ class Replicator:
             if self._buffers:
                 self._fill_buffers()
             self._changed.set()
+
+    async def _wait_for_own_trim(self) -> None:
+        """A cancelled trim would keep all writers waiting until its lease ends."""
+        if self.steps.cursor.is_sealed:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_TRIM_S), self._step_lock:
+                    await self._tasks.close()
 
     # -- in the background ---------------------------------------------------------------------
 
@@ -269,10 +274,26 @@ async def _pause_after(began: float) -> None:
 _replicators: weakref.WeakSet[Replicator] = weakref.WeakSet()
 
 
-def _refuse_inherited_edits() -> None:
+class _InheritedLock:
+    """Refuses reads and edits: the fork may have copied half a merge, and no more edits arrive."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __enter__(self) -> None:
+        raise _inherited_error(self._name)
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+
+def _inherited_error(name: str) -> ClientClosed:
+    return ClientClosed(f"Plan {name!r} was opened before a fork. Open it again.")
+
+
+def _refuse_inherited_plans() -> None:
     for one in _replicators:
-        one.replica.lock = threading.RLock()  # the thread that may hold it does not exist here
-        one.replica.read_only = "it was opened before a fork; open it again"
+        one.replica.lock = cast("Any", _InheritedLock(one.name))
 
 
-os.register_at_fork(after_in_child=_refuse_inherited_edits)
+os.register_at_fork(after_in_child=_refuse_inherited_plans)

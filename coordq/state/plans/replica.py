@@ -81,7 +81,8 @@ class Replica:
         """Why edits are refused; "" if they are not."""
         self._now_ms = now_ms
         self._window_ms = window_ms
-        self._number = 0
+        self.last_number = 0
+        """The number of the last own edit. An edit keeps its number across trims."""
         self._serials = count(1)
         self._unsent: deque[OwnEdit] = deque()
         self._acknowledged: deque[OwnEdit] = deque(maxlen=RECENT_MAX)
@@ -115,6 +116,11 @@ class Replica:
         """How many edits wait for an acknowledgement; at least 1 if there is anything to send."""
         with self.lock:
             return len(self._unsent) or int(self._resend is not None)
+
+    def is_acknowledged(self, number: int) -> bool:
+        """Whether the own edits up to a number are stored, and all that was lost is again."""
+        with self.lock:
+            return not (self._resend or (self._unsent and self._unsent[0].edit.number <= number))
 
     @property
     def only_follows_tasks(self) -> bool:
@@ -172,7 +178,8 @@ class Replica:
             writes = [write for state, write in checked if not (state.exists and state.has(write))]
             if not writes:
                 return
-            text = PlanEdit(self.writer, self._number + 1, self.me, self._now_ms(), writes).text()
+            number = self.last_number + 1
+            text = PlanEdit(self.writer, number, self.me, self._now_ms(), writes).text()
             if (size := len(text.encode())) > EDIT_BYTES_MAX:
                 raise PayloadTooLarge(
                     f"An edit of {writes[0].item!r} has {size:,} bytes; the limit is "
@@ -181,7 +188,7 @@ class Replica:
             if len(self._unsent) >= UNSENT_MAX:
                 raise Refused(f"{UNSENT_MAX:,} edits of this plan are not sent yet. Call sync().")
             edit = read_edit(text)  # The caller keeps no reference, and sees what others will.
-            self._number += 1
+            self.last_number = number
             self._commit(edit, text)
             self._changes.extend(self.generation.log[-len(writes) :])
             if self.on_edit is not None:

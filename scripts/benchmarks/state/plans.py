@@ -29,6 +29,7 @@ def plans(server: BenchmarkServer) -> Figures:
     """Returns the figures of latency, convergence and size."""
     server.flush()
     figures = latency(server.url, 500) | convergence(server.url, 4, 16, 600)
+    figures |= size_after_concurrent(server.url, 4) | size_after_concurrent(server.url, 64)
     return figures | sizes(server.url, 100) | sizes(server.url, 10_000)
 
 
@@ -173,6 +174,28 @@ def sizes(url: str, items: int, history: int = 2500) -> Figures:
         plan.close()
         later = median(open_ms() for _ in range(5))
         return figures | {f"{title}: open, {history:,} deltas after a trim, ms": later}
+
+
+def size_after_concurrent(url: str, writers: int) -> Figures:
+    """The bytes of a one-field edit that is the first to follow the edits of many writers."""
+    name = f"after-{writers}"
+    with coordq.connect(url) as client:
+
+        def stored_bytes() -> int:
+            plan.sync()
+            return next(one.stored_bytes for one in client.plans.list() if one.name == name)
+
+        _fill(plan := client.plans.open(name, me="ada"), 100)
+        others = [client.plans.open(name, me=f"agent-{number}") for number in range(writers)]
+        for number, other in enumerate(others):
+            other.go_offline()
+            other[f"t{number}"].update(assignee="me")
+        for other in others:
+            other.close()
+        before = stored_bytes()
+        plan["t1"].update(status="done")
+        title = f"plans: the first edit after {writers} concurrent writers, bytes"
+        return {title: stored_bytes() - before}
 
 
 def conflict_latency(url: str, count: int) -> Figures:
