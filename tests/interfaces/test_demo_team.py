@@ -54,6 +54,14 @@ def test_without_memory_the_mistake_is_repeated() -> None:
     assert done.stdout.endswith("Without memory: 1 failure in round 1, 1 failure in round 2.\n")
 
 
+def test_an_option_of_another_demo_is_refused(shell: Shell) -> None:
+    """Somebody who forgets the word `team` should not wait for the audit instead."""
+    result = shell("demo", "--no-memory")
+
+    assert result.exit_code == 2
+    assert "--no-memory is for `coordq demo team`" in result.stderr
+
+
 def test_a_missing_extra_is_named(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     """The demo may be the first thing that somebody runs after a plain installation."""
     monkeypatch.setitem(sys.modules, "loro", None)

@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
+
+DEMOS_OF_OPTION: Final = {
+    "path": ("audit", "debate"),
+    "processes": ("audit",),
+    "kill": ("audit", "debate"),
+    "limit": ("audit",),
+    "question": ("debate",),
+    "rounds": ("debate",),
+    "memory": ("team",),
+}
 
 
 @click.command("demo", cls=CLICommand)
@@ -45,6 +57,7 @@ def demo_command(
     a shared plan while one is cut off, and avoid a remembered mistake in a second round; it needs
     coordq[plans]. All use a private Redis unless --url is given.
     """
+    _refuse_options_of_other_demos(demo)
     if demo == "debate":
         from coordq.interfaces.demo.debate import QUESTION, run_debate
 
@@ -62,3 +75,14 @@ def demo_command(
             path, processes=processes, kill=kill, limit=limit, json=cli.json, url=cli.url
         )
     raise click.exceptions.Exit(code)
+
+
+def _refuse_options_of_other_demos(demo: str) -> None:
+    context = click.get_current_context()
+    for param in context.command.params:
+        name = param.name or ""
+        demos = DEMOS_OF_OPTION.get(name, (demo,))
+        if demo not in demos and context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            flag = "/".join(param.opts + param.secondary_opts)
+            commands = " and ".join(f"`coordq demo {one}`" for one in demos)
+            raise click.UsageError(f"{flag} is for {commands}, not for the {demo} demo.")
