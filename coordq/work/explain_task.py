@@ -138,7 +138,7 @@ def _explain_running(task: Task) -> str:
     if left <= 0:
         return (
             f"The lease of {task.worker} expired {format_duration(-left)} ago: it becomes ready "
-            "again as soon as a worker or supervisor notices, or an agent outside workers claims."
+            "again as soon as a worker or supervisor notices, or an agent asks for a task."
         )
     if task.name == VERDICT and task.progress:
         return f"It waits for judges. {task.progress.get('message', '')}{asked}"

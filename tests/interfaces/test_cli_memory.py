@@ -179,7 +179,7 @@ def test_entries_cannot_control_the_terminal(shell: Shell, client: Client) -> No
         ("trace t x --duration 1s --iterations -1", "invalid-memory-entry", "their number"),
         ("consensus x", "usage", "Give the votes"),
         ("consensus x --for 3 --against 1", "usage", "Give counts with --votes"),
-        ("consensus x --for ada --against ada", "invalid-memory-entry", "one vote for each"),
+        ("consensus x --for ada --against ada", "invalid-memory-entry", "'ada' votes more"),
     ],
 )
 def test_bad_input_stores_nothing(

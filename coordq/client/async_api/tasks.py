@@ -382,7 +382,7 @@ class AsyncTasksAPI(AsyncAPIBase):
             return None if held is None else AsyncClaimedTask(self._engine, held, self._memory)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
-                "A claim by task_id takes only me and expected_version.", option="task_id"
+                "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
             )
         queries.check_task_id(task_id)
         version = -1 if expected_version is None else whole("expected_version", expected_version)

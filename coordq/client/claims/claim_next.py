@@ -68,7 +68,7 @@ POLL_S: Final = 0.25
 NAMES_MAX: Final = 100
 """Of queues, task names and capabilities."""
 ROUTES_MAX: Final = 16
-"""Of a queue in one claim; the script looks up each, and wakes others for it."""
+"""Routes per queue in one claim. Each costs the script a lookup, and may wake other claimants."""
 IDLE_MS: Final = 5000
 """For so long after it has asked for a task, a claimant may be preferred to others."""
 RECLAIM_MAX: Final = 100

@@ -20,8 +20,8 @@ TEXT_MAX: Final = 2000
 RETRY_S: Final = 600.0
 """After so long a model that could not be loaded is tried again."""
 MODEL_THRESHOLD: Final = 0.18
-"""The least similarity by the model of `[semantic]`: 220 of the 221 tuning questions have it with
-their entry. Routing needs more, because a wrong route costs more than a wrong result in a list."""
+"""Minimum similarity with the model of `[semantic]`; the right entry reaches it for 220 of the 221
+tuning questions. Routing needs more, because a wrong route costs more than a wrong result."""
 BATCH: Final = 4
 _log = logging.getLogger("coordq")
 

@@ -60,7 +60,7 @@ class TierMover:
         return added.near_limit or (over and added.entry.tier == "warm")
 
     def is_due(self) -> Operation[bool]:
-        """Whether the leader should not wait for its next round."""
+        """Whether the warm tier is so full that the leader should move entries at once."""
         status: TierStatus = yield tier_calls.tier_status()
         near_limit = retention.is_near_limit(status.used_bytes, status.limit_bytes)
         can_move = status.warm > 0 and (yield from self._cold.chosen()).store is not None

@@ -227,9 +227,9 @@ class SQLiteStore:
 
 
 def _before_fork() -> None:
-    """A child inherits SQLite's record of file locks, but not the locks.
+    """Closes all SQLite files: a child inherits SQLite's record of file locks, but not the locks.
 
-    So with a file open, the parent would later delete the log to which the child commits.
+    With a file open, the parent would later delete the write-ahead log that the child commits to.
     """
     held = _forking.held = ExitStack()
     held.enter_context(_stores_lock)

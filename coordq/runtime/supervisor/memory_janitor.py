@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 UNUSED_S: Final = 30.0
 CHECK_S: Final = 2.0
 MAINTAIN_S: Final = 60.0
-"""All entries in Redis are judged so often, and whenever `TierMover.is_due`."""
+"""Seconds between checks of the tier of each entry in Redis; less if `TierMover.is_due`."""
 PAGE_PAUSE_S: Final = 0.05
 
 

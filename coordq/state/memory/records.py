@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, ClassVar, Final
 
 from coordq.errors import InvalidMemoryEntry
@@ -90,8 +91,12 @@ def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
         agreeing, against = votes.get("for", 0), votes.get("against", 0)
     else:
         listed = sorted(map(_check_vote, one_or_many(votes)), key=lambda vote: vote.agent)
-        if len({vote.agent for vote in listed}) < len(listed):
-            raise _invalid("votes", votes, "give one vote for each agent")
+        for vote, following in pairwise(listed):
+            if vote.agent == following.agent:
+                raise InvalidMemoryEntry(
+                    f"{vote.agent!r} votes more than once: give one vote for each agent.",
+                    field="votes",
+                )
         agreeing = sum(vote.agrees for vote in listed)
         against = len(listed) - agreeing
     if not agreeing + against:

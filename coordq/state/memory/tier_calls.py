@@ -20,7 +20,7 @@ IN_REDIS: Final = "redis"
 """In place of the identity of a store, for a fleet that has none."""
 Action = Literal["archive", "drop", "purge", "review"]
 Sized = list[tuple[MemoryEntry, int]]
-"""Entries without their text, each with the bytes of that and of its vector."""
+"""Entries without their text, each with the size in bytes of its text and vector."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -90,7 +90,10 @@ class LoroDocument:
         self._had_gap = False
 
     def _import_each(self, blobs: Iterable[bytes]) -> Clock:
-        """Returns the ends of what had to wait. loro's `import_batch` decodes each blob twice."""
+        """Imports blobs, and returns for each peer the end of its changes that lack earlier ones.
+
+        It avoids loro's `import_batch`, which decodes each blob twice.
+        """
         ends: Clock = {}
         self._doc.detach()  # so the values are computed once, and not for each blob
         for blob in blobs:

@@ -118,7 +118,7 @@ class Replica:
             return len(self._unsent) or int(self._resend is not None)
 
     def is_acknowledged(self, number: int) -> bool:
-        """Whether the own edits up to a number are stored, and all that was lost is again."""
+        """Whether Redis has this replica's edits up to a number, and none must be sent again."""
         with self.lock:
             return not (self._resend or (self._unsent and self._unsent[0].edit.number <= number))
 

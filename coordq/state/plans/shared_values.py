@@ -44,8 +44,8 @@ class ReplicaProtocol(Protocol):
 def item_not_found(item: object) -> PlanItemNotFound:
     """The error for an id that is not in the plan."""
     return PlanItemNotFound(
-        f"The plan has no item {item!r:.110}: check the id. If another agent has just added it, "
-        "call sync() first.",
+        f"The plan has no item {item!r:.110}: the id is wrong, or the item was removed. "
+        "If another agent has just added it, call sync() first.",
         item=item,
     )
 
