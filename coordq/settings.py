@@ -22,6 +22,11 @@ def is_empty(name: str) -> bool:
     return os.environ.get(PREFIX + name) == ""
 
 
+def rq_url() -> str | None:
+    """RQ_REDIS_URL, by which RQ's own commands find their Redis."""
+    return os.environ.get("RQ_REDIS_URL") or None
+
+
 def project_folder() -> Path:
     """The project that this process belongs to; each has an embedded server of its own.
 

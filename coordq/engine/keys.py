@@ -63,6 +63,11 @@ def queues(root: str) -> str:
     return f"{root}queues"
 
 
+def rq_outcome(root: str, task_id: str) -> str:
+    """The outcome of an RQ job until its task has ended: STRING, see lua/rq/finish.lua."""
+    return f"{root}rq-outcome:{task_id}"
+
+
 def routes(root: str) -> str:
     """Queues and routes with requirements ever used: SET of `<queue> <route>`."""
     return f"{root}routes"

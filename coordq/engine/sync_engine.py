@@ -30,7 +30,7 @@ from coordq.errors import RedisFull
 T = TypeVar("T")
 SENT_AHEAD_MAX = 2
 """How many calls of run_many are sent ahead: Redis runs one while the next is encoded."""
-_KINDS: dict[str, type[Any]] = {
+CONNECTION_CLASSES: dict[str, type[Any]] = {
     "tcp": redis.Connection,
     "ssl": redis.SSLConnection,
     "unix": redis.UnixDomainSocketConnection,
@@ -57,7 +57,7 @@ class RedisPyConnection:
 
     def __init__(self, endpoint: Endpoint, options: dict[str, Any]) -> None:
         self.endpoint = endpoint
-        self._connection = _KINDS[endpoint.kind](**options)
+        self._connection = CONNECTION_CLASSES[endpoint.kind](**options)
         self._connection.connect()
 
     def send(self, packed: bytes) -> None:
@@ -73,6 +73,10 @@ class RedisPyConnection:
     def close(self) -> None:
         """Close the connection."""
         self._connection.disconnect()
+
+    def fileno(self) -> int:
+        """The descriptor of its socket, to wait for a reply."""
+        return int(self._connection._sock.fileno())  # noqa: SLF001 - there is no public way
 
 
 class Engine:
@@ -273,16 +277,22 @@ class Engine:
             raise closed(self.address.shown)
         if self._locator is None:
             return fake.FakeServerConnection(self.address.path)
+        return self.open_connection(shard, refresh=refresh)
+
+    def locate(self, shard: int, *, refresh: bool = False) -> Endpoint:
+        """The real server of a shard. refresh: look it up again."""
+        assert self._locator is not None
         try:
-            endpoint = self._locator.locate(shard, refresh=refresh)
-            options = connection_options(
-                endpoint.kind,
-                dict(endpoint.options),
-                name=self._name,
-                reply_timeout_s=REPLY_TIMEOUT_S,
-            )
+            return self._locator.locate(shard, refresh=refresh)
         except (redis.RedisError, OSError) as error:
             raise translate(error, "connect") from error
+
+    def open_connection(self, shard: int, *, refresh: bool = False) -> RedisPyConnection:
+        """A new connection to a real server, which the caller owns."""
+        endpoint = self.locate(shard, refresh=refresh)
+        options = connection_options(
+            endpoint.kind, dict(endpoint.options), name=self._name, reply_timeout_s=REPLY_TIMEOUT_S
+        )
         try:
             return RedisPyConnection(endpoint, options)
         except (redis.RedisError, OSError) as error:

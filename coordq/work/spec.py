@@ -8,6 +8,7 @@
     u digest of the unique key                      U how long the unique key is held, ms
     h headers, percent-encoded JSON                 g estimate of a run, ms
     c schedule@occurrence in ms; the occurrence is 0 for a run by hand
+    K crashes after which it is a dead letter
     T tenant              l limit[:key],...         C cost in units
     f flow                e edges, see lua/lib/edge_rules.lua
     k its fallback task   a the task whose fallback it is
@@ -38,6 +39,8 @@ PRIORITIES: Final = ("critical", "high", "normal", "low")
 NORMAL: Final = PRIORITIES.index("normal")
 MAX_ATTEMPTS: Final = 9
 """The default. With the default backoff the last one starts after 127 to 255 s."""
+MAX_CRASHES: Final = 3
+"""The default, as in lua/lib/release_claim.lua."""
 RESULT_TTL_S: Final = 600
 DEPENDS_ON_MAX: Final = 100
 """How many ids of parents a record holds; their number is counted elsewhere."""
@@ -92,6 +95,8 @@ class TaskSpec:
     """Ids of the tasks that it depends on, outside a flow."""
     estimate_ms: int = 0
     """How long a run is expected to take; 0: unknown."""
+    max_crashes: int = 0
+    """After so many crashes of its worker it is a dead letter; 0: MAX_CRASHES."""
 
     @property
     def route(self) -> str:
@@ -122,6 +127,7 @@ def write_spec(spec: TaskSpec) -> str:
         "p": "" if spec.priority == "normal" else str(PRIORITIES.index(spec.priority)),
         "r": requirement(spec.role, spec.capabilities),
         "m": str(spec.max_attempts or ""),
+        "K": str(spec.max_crashes or ""),
         "t": "" if spec.result_ttl == RESULT_TTL_S else str(spec.result_ttl),
         "x": str(spec.expires_ms or ""),
         "d": str(spec.total_timeout_ms or ""),
@@ -165,6 +171,7 @@ def _parse(line: bytes) -> TaskSpec:
         role=role,
         capabilities=tuple(capabilities),
         max_attempts=int(options.get("m", 0)),
+        max_crashes=int(options.get("K", 0)),
         result_ttl=int(options.get("t", RESULT_TTL_S)),
         expires_ms=read_ms(options.get("x", 0)),
         total_timeout_ms=read_ms(options.get("d", 0)),

@@ -80,7 +80,7 @@ local function option(task, letter)
   local _, stop = string.find(task.options, ' ' .. letter .. '=', 1, true)
   local value = stop and string.match(task.options, '^[^ ]+', stop + 1)
   if not value then return nil end
-  if string.find('txdDyO', letter, 1, true) then return #value <= 13 and string.match(value, '^%d+$') or nil end
+  if string.find('txdDyOK', letter, 1, true) then return #value <= 13 and string.match(value, '^%d+$') or nil end
   if letter == 'C' then return math.abs(tonumber(value) or math.huge) < 2 ^ 53 and value or nil end
   if letter == 'p' then return string.match(value, '^[0-3]$') end
   return value

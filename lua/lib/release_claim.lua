@@ -2,7 +2,7 @@
 lib/release_claim: ends a claim without an outcome and puts the task back at the head of its ready list.
 
 No attempt is spent, because the handler did not fail. If the worker crashed, that is counted, and after
-CRASHES_MAX crashes the task becomes a dead letter ("poison"): a task that kills workers must not kill them all.
+CRASHES_MAX crashes (or option K) the task becomes a dead letter ("poison"): a task that kills workers must not kill them all.
 After a crash or an expired lease it keeps its limit slots for a minute, and what it paid, so that no limit delays
 its recovery. The record's fence becomes 0, so a finish with the old fence is stale and not a duplicate.
 ]]
@@ -17,8 +17,8 @@ local function release_claim(task, what, crashed)
   if what == 'released' and string.find(task.flags, '[hg]') then get_limits().release(task, true) end
   task.fence = '0'
   if end_if_cancelled(task, 'cancelled while it ran on ' .. worker) then return end
-  if task.crashes >= CRASHES_MAX then
-    end_task(task, 'f', reason_json('poison', 'its worker died ' .. CRASHES_MAX .. ' times running it'), 'poison')
+  if task.crashes >= math.max(1, tonumber(option(task, 'K') or CRASHES_MAX)) then
+    end_task(task, 'f', reason_json('poison', 'its worker died ' .. task.crashes .. ' times running it'), 'poison')
   else
     task.state, task.version, task.since, task.worker = 'q', task.version + 1, now, '-'
     redis.call('SET', KEYS[1] .. 't:' .. task.id, format_record(task))

@@ -9,7 +9,6 @@ nothing more after half a lease, and cancels what runs before a lease can expire
 from __future__ import annotations
 
 import asyncio
-import faulthandler
 import logging
 import random
 import signal
@@ -27,7 +26,7 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
 from coordq.ids import shard_of
-from coordq.runtime import exit_deadline, logs
+from coordq.runtime import exit_deadline
 from coordq.runtime.executor.breaker_reporter import BreakerReporter
 from coordq.runtime.executor.builtin_tasks import builtin
 from coordq.runtime.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
@@ -51,6 +50,7 @@ from coordq.runtime.outbox_relay import flush_outboxes
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import ipc
 from coordq.runtime.worker.agent_counters import AgentCounterTable
+from coordq.runtime.worker.child_start import start_child
 from coordq.runtime.worker.example_command import example_command
 from coordq.runtime.worker.ipc import IPCConnection, Message
 from coordq.runtime.worker.recycling import RecyclingLimits
@@ -65,8 +65,6 @@ ORPHAN_S: Final = 0.7
 """How long a child whose parent has died waits for its cancelled handlers."""
 STOP_S: Final = 5.0
 """How long a child that is told to stop waits for its cancelled handlers."""
-ORPHAN_EXIT_S: Final = 5.0
-"""So long after its parent's death a child exits, whatever it does."""
 TERM_EXIT_S: Final = 10.0
 """So long after TERM and the drain timeout a child exits; a parent that ends kills it earlier."""
 PROBE_PAUSE_S: Final = 0.05
@@ -449,19 +447,12 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 def main(argv: list[str]) -> int:
     """The entry of the process: reads its settings, loads the targets, runs."""
-    name, socket_fd, table_fd = argv[1], int(argv[2]), int(argv[3])
-    signal.signal(signal.SIGINT, lambda *_: None)
-    faulthandler.register(signal.SIGUSR1, all_threads=True)
-    sock = socket.socket(fileno=socket_fd)
-    forks.close_in_forks(sock)
-    forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
-    start = ipc.receive(sock)
+    start = start_child(argv)
     if start is None:
         return 0
-    exit_deadline.set_on_parent_exit(start["parent_pid"], ORPHAN_EXIT_S)
-    settings = WorkerSettings.from_dict(start["settings"])
-    log_name = start["log_name"]
-    logs.configure(log_name, form=settings.log_format, level=settings.log_level, everything=True)
+    sock, settings = start.socket, start.settings
+    forks.close_in_forks(sock)
+    forks.install((signal.SIGINT, signal.SIGTERM, signal.SIGUSR2))
     if settings.reload:
         # Python compares compiled files by second and size: two saves within a second look alike
         sys.dont_write_bytecode = True
@@ -471,13 +462,12 @@ def main(argv: list[str]) -> int:
         ipc.send(sock, {"event": "broken", "code": error.code, "message": error.message})
         force_exit_later(1)  # the import may have started threads before it failed
         return 1
-    claim_table = SharedClaimTable.attach(table_fd)
     blocking_waits.served_namespaces.add(
         parse(settings.url, namespace=settings.namespace).namespace
     )
 
     async def run() -> int:
-        child = ChildMain(settings, name=name, claim_table=claim_table, agents=agents)
+        child = ChildMain(settings, name=start.name, claim_table=start.claim_table, agents=agents)
         working_directory.watch(child.is_running)
         return await child.run(sock)
 

@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from enum import StrEnum
 from typing import Any
 
@@ -24,6 +25,7 @@ from coordq.runtime.worker.shared_claim_table import (
 )
 
 MODULE = "coordq.runtime.executor.child_main"
+RQ_MODULE = "coordq.runtime.rq_worker.child_main"
 
 
 class ChildPhase(StrEnum):
@@ -79,7 +81,8 @@ class ChildProcess:
         child = cls(worker=worker, index=index, generation=generation, claim_table=claim_table)
         ours, theirs = socket.socketpair()
         inherited = (theirs.fileno(), claim_table.fd)
-        command = [sys.executable, "-P", "-m", MODULE, child.name, *map(str, inherited)]
+        module = MODULE if settings.rq is None else RQ_MODULE
+        command = [sys.executable, "-P", "-m", module, child.name, *map(str, inherited)]
         child._process = _start(command, inherited)
         theirs.close()
         child._ipc = await IPCConnection.open(ours)
@@ -158,8 +161,11 @@ class ChildProcess:
         return await wait_for_exit(self._process)
 
     def close(self) -> None:
-        """Release the socket and the shared memory of a child that has exited."""
+        """Release what a child that has exited leaves: a process group, a socket, its table."""
         self.phase = ChildPhase.EXITED
+        if group := self.claim_table.get(CounterField.PROCESS_GROUP):
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, signal.SIGKILL)
         if self._ipc is not None:
             self._ipc.close()
         self.claim_table.close()

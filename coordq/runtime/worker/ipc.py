@@ -19,6 +19,7 @@ end has lost its parent: it gives its claims back and exits.
 | `{"event": "pong", "id": ...}` | the answer to a ping |
 | `{"event": "retiring", "reason": ...}` | it drains and exits; start another |
 | `{"event": "idle", "round": n, "started": m}` | burst: it holds nothing, and claims find nothing |
+| `{"event": "shutdown"}` | RQ's command: drain the whole worker |
 | `{"event": "bye"}` | it exits as planned |
 """
 

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 from coordq.errors import InvalidOption
 from coordq.names import check_name
 from coordq.runtime.setting_ranges import check_range
+from coordq.runtime.worker.rq_settings import RQSettings
 
 PROCESSES_MAX: Final = 256
 CONCURRENCY_MAX: Final = 4096
@@ -78,6 +79,8 @@ class WorkerSettings:
     log_level: str = "info"
     spawner_fds: tuple[int, ...] = ()
     """File descriptors of the spawner that started it, see `spawner_link.py`; empty without one."""
+    rq: RQSettings | None = None
+    """With these its children run RQ's jobs, one at a time each, and no targets."""
 
     def __post_init__(self) -> None:
         if self.lease_s == 0:
@@ -85,7 +88,9 @@ class WorkerSettings:
 
     def check(self, *, needs_targets: bool = True) -> None:
         """Raise InvalidOption or InvalidName for invalid settings."""
-        if needs_targets and not self.targets:
+        if self.rq is not None:
+            self.rq.check()
+        elif needs_targets and not self.targets:
             raise InvalidOption(
                 "Nothing to run: name a file, a folder or a module.", option="targets"
             )
@@ -135,7 +140,8 @@ class WorkerSettings:
             "targets": tuple(facts["targets"]),
             "spawner_fds": tuple(facts.get("spawner_fds", ())),
         }
-        return cls(**{**facts, **lists, "queues": queues})
+        rq = RQSettings.from_dict(facts["rq"]) if facts.get("rq") else None
+        return cls(**{**facts, **lists, "queues": queues, "rq": rq})
 
 
 def unique_name(name: str, *, default: str) -> str:

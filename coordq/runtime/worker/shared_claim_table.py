@@ -51,7 +51,7 @@ _EMPTY: Final = bytes(SLOT_SIZE)
 
 
 class CounterField(IntEnum):
-    """The words of the header. The child writes all but the first three and the last."""
+    """The words of the header. The child writes all but the first three and CONSUMER."""
 
     MAGIC = 0
     SLOTS = 1
@@ -72,6 +72,8 @@ class CounterField(IntEnum):
     """1 while a message runs alone: then no task is blamed for a crash."""
     CONSUMER = 12
     """The number in the child's consumer name; a predecessor that still drains has another."""
+    PROCESS_GROUP = 13
+    """The process group of a running RQ job, which must not outlive the child; 0 for none."""
 
 
 class Histogram(IntEnum):

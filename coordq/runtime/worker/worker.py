@@ -239,6 +239,8 @@ class Worker:
                 self._reply(message["id"], {"child": child.index, "agents": names})
             case "broken":
                 _log.error("child %d: %s", child.index, message["message"])
+            case "shutdown":
+                self._shutdown.advance(ShutdownStage.DRAINING, "requested through RQ")
             case "idle":
                 self._burst.on_idle(
                     child, message["round"], message["started"], self._child_pool.children

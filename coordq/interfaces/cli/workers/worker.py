@@ -14,11 +14,13 @@ from coordq.interfaces.cli.coordination.consensus_option import (
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, PAIR, QUEUES
 from coordq.interfaces.cli.shared_options import process_options, worker_targets
+from coordq.interfaces.cli.workers.rq_options import rq_options, take_rq_settings, url_for_rq
 
 _EXAMPLES: Final = """\b
 Examples:
   coordq worker ./workers --processes 4
   coordq worker app.tasks:agent --queues critical:5,default --reload
+  coordq worker --rq high,default --processes 4
 """
 
 _FIELDS: Final = {
@@ -70,6 +72,7 @@ _FIELDS: Final = {
     choices=("report", "kill"),
     default="report",
 )
+@rq_options
 @consensus_option
 @process_options
 def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: Any) -> None:
@@ -78,14 +81,20 @@ def worker_command(cli: GlobalOptions, *, targets: tuple[str, ...], **options: A
     TARGETS are the files, folders or modules that define agents, optionally with :object. The
     default is ./workers. The first SIGTERM or Ctrl-C lets running tasks finish; the second one
     interrupts them, and other workers run them again.
+
+    With --rq it runs the jobs of RQ's queues instead, in place of `rq worker`: one at a time in
+    each process.
     """
     from coordq.runtime.worker.settings import WorkerSettings
     from coordq.runtime.worker.start import run_worker
 
     export_consensus_url(cli)
+    rq = take_rq_settings(options, targets)
     fields = {_FIELDS.get(name, name): value for name, value in options.items()}
     fields["labels"] = dict(fields["labels"])
-    settings = WorkerSettings(
-        worker_targets(targets), url=cli.url, namespace=cli.namespace, **fields
-    )
+    if rq is None:
+        fields |= {"targets": worker_targets(targets), "url": cli.url}
+    else:
+        fields |= {"targets": (), "url": url_for_rq(cli), "rq": rq}
+    settings = WorkerSettings(namespace=cli.namespace, **fields)
     raise click.exceptions.Exit(run_worker(settings))

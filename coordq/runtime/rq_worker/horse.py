@@ -1,0 +1,74 @@
+"""Ends work horses that RQ would leave running. A work horse is RQ's process for one job."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import signal
+import struct
+import sys
+from contextlib import suppress
+from types import FrameType
+from typing import Any, Final
+
+from rq.timeouts import UnixSignalDeathPenalty
+
+from coordq import clock
+
+SIGNAL_GRACE_S: Final = 2.0
+"""How long after its timeout a job may take to notice RQ's signal."""
+_PR_SET_PDEATHSIG: Final = 1
+_DEADLINE: Final = struct.Struct("d")
+_libc: Final = ctypes.CDLL(None) if sys.platform == "linux" else None
+_shared: Final = mmap.mmap(-1, _DEADLINE.size)
+"""The deadline of the running job or callback; forks share it."""
+
+
+class WatchedDeathPenalty(UnixSignalDeathPenalty):
+    """RQ's timeout, which others can watch: C code may never let its signal handler run."""
+
+    def setup_death_penalty(self) -> None:
+        super().setup_death_penalty()
+        if self._timeout > 0:
+            _DEADLINE.pack_into(_shared, 0, clock.monotonic() + self._timeout + SIGNAL_GRACE_S)
+
+    def handle_death_penalty(self, signum: int, frame: FrameType | None) -> None:
+        clear_deadline()
+        super().handle_death_penalty(signum, frame)
+
+    def cancel_death_penalty(self) -> None:
+        clear_deadline()
+        super().cancel_death_penalty()
+
+
+def watched(death_penalty: Any) -> Any:
+    """The class for timeouts in a horse: ours in place of RQ's default, else the given one."""
+    return WatchedDeathPenalty if death_penalty is UnixSignalDeathPenalty else death_penalty
+
+
+def deadline() -> float:
+    """By when the running job must have noticed its timeout, on the monotonic clock; 0: never."""
+    return float(_DEADLINE.unpack_from(_shared)[0])
+
+
+def clear_deadline() -> None:
+    """Forget the deadline."""
+    _DEADLINE.pack_into(_shared, 0, 0.0)
+
+
+def die_with_parent(parent_pid: int) -> None:
+    """Have Linux kill this process when its parent dies, so that no job runs without a lease."""
+    if _libc is not None:
+        _libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    if os.getppid() != parent_pid:
+        os._exit(1)
+
+
+def kill_horse(pid: int, number: int = signal.SIGKILL) -> None:
+    """Signal a horse and what it has started. RQ's way hits the worker if the horse is new."""
+    try:
+        os.killpg(pid, number)
+    except (ProcessLookupError, PermissionError):
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)

@@ -1,0 +1,61 @@
+"""The outcome of a job's task, and advice for failures that RQ does not explain."""
+
+from __future__ import annotations
+
+import json
+import traceback
+from typing import Final
+
+from rq.exceptions import DeserializationError
+from rq.job import Job
+from rq.serializers import DefaultSerializer
+
+from coordq.work.rq_jobs import CANCELLED, FAILED, SUCCEEDED
+from coordq.work.stored_error import error_body
+
+FINISHED: Final = SUCCEEDED + b'{"rq_status":"finished"}'
+"""The result itself is in RQ: it need not be JSON."""
+
+
+def failed(error: BaseException) -> bytes:
+    """RQ has the job as failed."""
+    return FAILED + error_body(error, "rq-failed")
+
+
+def retried(error: BaseException) -> bytes:
+    """RQ enqueues the job again, and then it gets another task."""
+    return CANCELLED + error_body(error, "rq-retried")
+
+
+def cancelled(reason: str, message: str) -> bytes:
+    """The task ends without a failure of its job."""
+    body = {"type": reason, "message": message, "reason": reason}
+    return CANCELLED + json.dumps(body, separators=(",", ":")).encode()
+
+
+def advice(job: Job, error: BaseException) -> str:
+    """What to do about a job that could not be started; "" if the job itself has failed."""
+    if isinstance(error, DeserializationError):
+        return _advice_on_data(job, error.__cause__)
+    if any(frame.name == "import_attribute" for frame in traceback.extract_tb(error.__traceback__)):
+        return (
+            f"The function {job.func_name!r} or a callback cannot be imported. Start the worker "
+            "in the application's folder or set PYTHONPATH, and see that its module can be "
+            "imported there."
+        )
+    return ""
+
+
+def _advice_on_data(job: Job, cause: BaseException | None) -> str:
+    reads_pickle = job.serializer is DefaultSerializer
+    if job.data.startswith(b"\x80") and not reads_pickle:
+        return (
+            "The job is pickled, and this worker refuses pickle (--rq-serializer). "
+            "Give its producer's Queue the same serializer."
+        )
+    if job.data.startswith(b"[") and reads_pickle:
+        return "The job is JSON, and this worker reads pickle. Start it with --rq-serializer json."
+    return (
+        f"The job's function and arguments cannot be read ({type(cause).__name__}: {cause!s:.200})"
+        ". The worker needs the producer's serializer (--rq-serializer), and its classes."
+    )

@@ -1,0 +1,126 @@
+"""Decides what a claimed task means for its job, and tidies RQ's records of an earlier run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+from rq import Queue
+from rq.defaults import DEFAULT_FAILURE_TTL
+from rq.exceptions import AbandonedJobError
+from rq.job import Job, JobStatus
+from rq.results import Result
+from rq.utils import current_timestamp, str_to_date
+
+from coordq.engine.rq_redis import RedisError, is_outage
+from coordq.wording import pluralize
+from coordq.work.claim import Claim
+from coordq.work.rq_jobs import TASK_FIELD, RQJobArgs, attempts_of
+
+FIRST_CLAIM: Final = 2
+"""The version of a task that was claimed as it was made."""
+STARTED_S: Final = 90
+"""How long an entry of the started registry lasts, as in lua/rq/claim.lua."""
+
+_log = logging.getLogger("coordq.worker")
+
+
+class JobNotWanted(Exception):
+    """The job must not run, since RQ has done something else with it. The message says what."""
+
+
+class UnreadableJob(Exception):
+    """RQ cannot read the record of the job."""
+
+
+def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
+    """The job of a claim. One that must fail raises its error when it is performed.
+
+    Raises JobNotWanted; UnreadableJob if RQ cannot even record a failure; RedisError.
+    """
+    try:
+        job = queue.job_class.fetch(args.job, queue.connection, queue.serializer)
+        if job.id != args.job:
+            raise ValueError("its id has a colon")  # noqa: TRY301 - one of many ways to be unreadable
+    except Exception as error:
+        if is_outage(error):
+            raise
+        return _replace_unreadable(queue, claim, args, error)
+    job.origin = queue.name
+    if claim.version > FIRST_CLAIM:
+        _check_still_wanted(job, queue, args)
+        _record_earlier_run(job, queue, claim)
+    return job
+
+
+def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exception) -> Job:
+    """Set the record aside, and put one in its place that RQ's tools can list."""
+    key = queue.job_class.redis_job_namespace_prefix + args.job
+    if not queue.connection.exists(key):
+        raise JobNotWanted("it was deleted")
+    has_data = isinstance(error, RedisError) or queue.connection.hexists(key, "data")
+    problem = f"{type(error).__name__}: {error!s:.200}" if has_data else "it has no data"
+    try:
+        job = queue.create_job("coordq.unreadable_job", job_id=args.job, timeout=60)
+    except (TypeError, ValueError):
+        raise UnreadableJob(f"RQ cannot read job {args.job!r} ({problem}).") from None
+    job.description = args.description or "unreadable job"
+    kept = f"{key}:unreadable"
+    with queue.connection.pipeline() as transaction:
+        transaction.rename(key, kept)
+        transaction.expire(kept, DEFAULT_FAILURE_TTL)
+        job.save(pipeline=transaction)
+        transaction.hset(key, TASK_FIELD, claim.id)
+        transaction.execute()
+    message = f"RQ cannot read job {job.id} ({problem}). Its record is now at the key {kept}."
+    job.perform = _raising(UnreadableJob(message))  # type: ignore[method-assign]
+    return job
+
+
+def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
+    """Raise JobNotWanted if RQ or its user has dealt with the job since it was taken."""
+    status = job.get_status(refresh=False)
+    if status in {JobStatus.FINISHED, JobStatus.CANCELED}:
+        raise JobNotWanted(f"RQ has it as {status.value}")
+    taken = str_to_date(args.enqueued_at.encode()) if args.enqueued_at else None
+    is_newer = taken is not None and job.enqueued_at is not None and job.enqueued_at > taken
+    if is_newer or status.value == "rate_limited" or job.id in queue.scheduled_job_registry:
+        raise JobNotWanted("RQ has enqueued it again")
+
+
+def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
+    """Remove what an interrupted run has left, and note it among the job's results."""
+    worker, is_spent = job.worker_name or "unknown", claim.crashes >= attempts_of(claim)
+    if is_spent and job.get_status(refresh=False) == JobStatus.FAILED:
+        raise JobNotWanted("RQ has failed it as abandoned")
+    started = queue.started_job_registry.key
+    entries = [entry for entry, _ in queue.connection.zscan_iter(started, f"{job.id}:*", 1000)]
+    own = f"{job.id}:{claim.id}".encode()
+    was_started = claim.crashes > 0 or any(entry != own for entry in entries)
+    with queue.connection.pipeline() as transaction:
+        job.execution_registry.delete(job=job, pipeline=transaction)
+        for entry in entries:
+            transaction.zrem(started, entry)
+        transaction.zadd(started, {own: current_timestamp() + STARTED_S})
+        queue.failed_job_registry.remove(job, pipeline=transaction)
+        job.set_status(JobStatus.STARTED, pipeline=transaction)
+        if was_started and not is_spent:
+            note = f"The run on worker {worker} was interrupted, and coordq starts the job again."
+            _log.warning("job %s runs again: its run on worker %s was interrupted", job.id, worker)
+            ttl = job.failure_ttl or DEFAULT_FAILURE_TTL
+            Result.create(job, Result.Type.RETRIED, ttl, None, note, worker, transaction)
+        transaction.execute()
+    if is_spent:
+        times = pluralize(claim.crashes, "time")
+        message = f"Its worker died {times} while running it, which is the limit (--rq-attempts)."
+        job.perform = _raising(AbandonedJobError(message))  # type: ignore[method-assign]
+
+
+def _raising(error: Exception) -> Callable[[], Any]:
+    """Stands in for `Job.perform`, so that RQ's own code runs callbacks, retries and webhooks."""
+
+    def perform() -> NoReturn:
+        raise error
+
+    return perform

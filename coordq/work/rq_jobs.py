@@ -1,0 +1,132 @@
+"""The tasks that stand for RQ's jobs, and the calls that claim and end them. It needs no rq.
+
+Each time that a job leaves its queue in RQ it gets a task, which holds its lease and its fence.
+All of these tasks are on shard 0.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from coordq.engine.call import Argument, Call
+from coordq.json_fields import read_json
+from coordq.names import NAME
+from coordq.work.claim import Claim, read_claim
+from coordq.work.spec import TaskSpec, write_spec
+
+TASK_NAME: Final = "rq.job"
+TASK_FIELD: Final = "coordq_task"
+"""The field of a job's hash that holds the id of its latest task."""
+SUCCEEDED, FAILED, CANCELLED = b"s", b"f", b"c"
+"""An outcome is one of these, followed by JSON: a result, or an error."""
+
+
+class RQJobArgs(NamedTuple):
+    """The arguments of a task `rq.job`: what its job was when it left RQ's queue."""
+
+    job: str
+    """RQ's id."""
+    queue: str
+    """RQ's name of the queue."""
+    description: str
+    """Cut after 200 bytes."""
+    enqueued_at: str
+    """As RQ writes it. A later value in the job means that it was enqueued again."""
+
+
+class RQQueueKeys(NamedTuple):
+    """One of RQ's queues, as rq/claim takes it."""
+
+    spec: str
+    name: str
+    list: str
+    started: str
+
+
+@dataclass(frozen=True, slots=True)
+class RQClaimResult:
+    """What rq/claim has found."""
+
+    claim: Claim | None
+    suspended: bool = False
+    """Whether `rq suspend` is in force."""
+    empty: tuple[str, ...] = ()
+    """The keys of the queues that may be waited for."""
+    dropped: tuple[str, ...] = ()
+    """Ids whose jobs have expired or were deleted."""
+    foreign: tuple[str, ...] = ()
+    """Keys of queues that hold something other than a list."""
+
+
+def task_queue(rq_queue: str, prefix: str = "rq") -> str:
+    """The queue of the tasks for one of RQ's queues: `rq:default` for `default`.
+
+    prefix: that of RQ's keys. A name that coordq does not allow is simplified, and gets a checksum.
+    """
+    name = f"{prefix}:{rq_queue}"
+    if NAME.match(name):
+        return name
+    simple = re.sub(r"[^A-Za-z0-9_.:-]|^[.:-]", "_", name)[:90]
+    return f"{simple}-{crc32(name.encode(errors='replace')):08x}"
+
+
+def task_spec(queue: str, *, attempts: int) -> str:
+    """The spec line of a job's task. attempts: how often a job is started whose worker dies.
+
+    It survives one more crash than that, since a worker must claim it to fail the job in RQ.
+    """
+    return write_spec(TaskSpec(queue, TASK_NAME, max_attempts=1, max_crashes=attempts + 1))
+
+
+def attempts_of(claim: Claim) -> int:
+    """The `attempts` of `task_spec`."""
+    return max(1, claim.spec.max_crashes - 1)
+
+
+def is_held(claim: Claim, record: bytes | None) -> bool:
+    """Whether the record of its task shows that a claim is still held."""
+    return re.match(rb"r\d+ %d " % claim.fence, record or b"") is not None
+
+
+def read_job_args(args: bytes) -> RQJobArgs:
+    """Read the arguments of a task `rq.job`. Raises one of READ_ERRORS if they are others."""
+    fields = read_json(args.decode(errors="replace"))
+    return RQJobArgs(*(str(fields[name]) for name in RQJobArgs._fields))
+
+
+def claim_job(
+    task_id: str,
+    queues: Sequence[RQQueueKeys],
+    *,
+    claimant: str,
+    lease_ms: int,
+    job_prefix: str,
+    suspended_key: str,
+) -> Call[RQClaimResult]:
+    """Claim a task that lost its worker, or take a job from RQ and make it the task `task_id`."""
+
+    def read(reply: Any) -> RQClaimResult:
+        granted, suspended, *lists = reply
+        texts = (tuple(one.decode(errors="replace") for one in found) for found in lists)
+        return RQClaimResult(read_claim(*granted) if granted else None, suspended == 1, *texts)
+
+    words = (word for queue in queues for word in queue)
+    args: tuple[Argument, ...] = (claimant, task_id, lease_ms, job_prefix, suspended_key, *words)
+    return Call("rq/claim", 0, args, read)
+
+
+def finish_job(claim: Claim, default: bytes = b"") -> Call[bytes]:
+    """End a task with its committed outcome, else with `default`.
+
+    The reply is SUCCEEDED, FAILED, CANCELLED; b"open" without any outcome; or b"stale".
+    """
+    return Call("rq/finish", 0, (claim.key, default), bytes)
+
+
+def renew_started(job_prefix: str, started_key: str) -> Call[int]:
+    """Keep RQ from failing jobs that wait to run again. The reply is how many were renewed."""
+    return Call("rq/renew_started", 0, (job_prefix, started_key), int)

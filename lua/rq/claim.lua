@@ -1,0 +1,101 @@
+--[[
+rq/claim: takes the next job from RQ's queues, makes its task and claims it.
+
+KEYS[1]  root      prefix of every key of the shard; the scripts in rq/ also use RQ's keys, so they need one server
+
+ARGV[1]  claimant  as in work/claim
+ARGV[2]  id        for the new task; it is also the nonce of work/claim
+ARGV[3]  lease_ms  as in work/claim
+ARGV[4]  jobs      what RQ's key of a job has before the id
+ARGV[5]  suspended RQ's key that `rq suspend` sets
+ARGV[6...]         queues in order of preference, each:
+         spec        the spec line of its tasks
+         name        its name in RQ
+         list        RQ's key of its job ids
+         started     RQ's key of its started registry
+
+Returns  {{id, record} or {}, suspended, {list, ...}, {job id, ...}, {list, ...}}
+         suspended  1 while RQ is suspended
+         then the lists that are empty and may be waited for; the ids that were dropped because their job has
+         expired or was deleted, at most 100; the keys that are no lists
+
+Of each queue, tasks that lost their worker come first. A job that leaves RQ's list enters RQ's started registry at
+once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the field coordq_task.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+local function claim()
+--- @include lib/finalize_task
+--- @include lib/promote
+--- @include lib/grant_claims
+  local DROPPED_MAX, DESCRIPTION_MAX, STARTED_S = 100, 200, 90
+  local empty, dropped, foreign = {}, {}, {}
+
+  local function shorten(text)
+    if #text <= DESCRIPTION_MAX then return text end
+    return string.gsub(string.sub(text, 1, DESCRIPTION_MAX), '[\194-\244][\128-\191]*$', '') .. '...'
+  end
+
+  -- RQ has requeued the job, so the failure of its last task is history.
+  local function delete_dead_letter(id)
+    if id and redis.call('ZSCORE', KEYS[1] .. 'dead', id) then get_retention().delete(id) end
+  end
+
+  local function create_task(job_id, spec, name, started)
+    local key = ARGV[4] .. job_id
+    local fields = redis.pcall('HMGET', key, 'description', 'enqueued_at', 'coordq_task')
+    local args = cjson.encode({
+      job = job_id, queue = name, description = shorten(fields[1] or ''), enqueued_at = shorten(fields[2] or ''),
+    })
+    local task = parse_record('q1\n' .. spec .. '\n' .. args)
+    task.id = ARGV[2]
+    delete_dead_letter(fields[3])
+    redis.pcall('HSET', key, 'status', 'started', 'coordq_task', task.id)
+    redis.call('PERSIST', key) -- its ttl limits the time in the queue only
+    redis.pcall('ZADD', started, math.floor(now / 1000) + STARTED_S, job_id .. ':' .. task.id)
+    change_counter(task.queue, 'enqueued', 1)
+    change_counter(task.queue, 'ready', 1)
+    change_counter(task.queue, 'bytes', task_bytes(task))
+    add_event(task.id, 'ready', task)
+    return task
+  end
+
+  local function take_job(spec, name, list, started)
+    while #dropped < DROPPED_MAX do
+      local job_id = redis.pcall('LPOP', list)
+      if type(job_id) ~= 'string' then
+        table.insert(job_id and foreign or empty, list)
+        return nil
+      end
+      if redis.call('EXISTS', ARGV[4] .. job_id) == 1 then return create_task(job_id, spec, name, started) end
+      dropped[#dropped + 1] = shorten(job_id)
+    end
+  end
+
+  local function next_task()
+    for at = 6, #ARGV, 4 do
+      local queue, name = string.match(ARGV[at], '^([^ ]+) ([^ ]+)')
+      if not get_queue_settings(queue).paused then
+        local task = choose_tasks(queue, ' ' .. name .. ' ', 1, ARGV[1])[1] or take_job(unpack(ARGV, at, at + 3))
+        if task or #dropped >= DROPPED_MAX then return task end
+      end
+    end
+  end
+
+  local granted = find_previous_grant(ARGV[1], ARGV[2])
+  local suspended = redis.call('EXISTS', ARGV[5])
+  -- the record exists if this call is repeated after its grant was forgotten
+  if not granted and suspended + redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 't:' .. ARGV[2]) == 0 then
+    -- fails here if somebody else's data is in the way, and not when a job has left its list
+    redis.call('ZCARD', KEYS[1] .. 'lease')
+    promote()
+    granted = grant_claims({ (next_task()) }, ARGV[1], ARGV[2], tonumber(ARGV[3]))
+    flush_changes()
+  end
+  return { granted or {}, suspended, empty, dropped, foreign }
+end
+return claim()

@@ -1,0 +1,33 @@
+--[[
+rq/finish: ends the task of an RQ job with the outcome that was committed together with RQ's own records.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  member    "id|fence": the claim
+ARGV[2]  default   the outcome if none was committed; "": then the claim stays
+
+Returns  the state in which the task has ended (s, f or c) | "open": it has no outcome | "stale": the claim is lost
+
+An outcome is a state's letter, followed by JSON as in work/finish. RQ's transaction for a job's result or failure also
+sets STRING rq-outcome:<id>. Whoever claims the task next, after a crash, finds it and does not run the job again.
+]]
+--- @include lib/clock
+--- @include lib/record
+--- @include lib/event
+--- @include lib/queue
+--- @include lib/ready_lists
+--- @include lib/make_ready
+--- @include lib/finalize_task
+local id, fence = string.sub(ARGV[1], 1, 22), string.sub(ARGV[1], 24)
+local task, key = load_record(id), KEYS[1] .. 'rq-outcome:' .. id
+if not task or task.fence ~= fence then return 'stale' end
+if string.find('sfc', task.state, 1, true) then return task.state end
+local state, body = string.match(redis.call('MGET', key)[1] or ARGV[2], '^([sfc])([^\n]+)$')
+if not state then return 'open' end
+-- first, as Redis allows it at maxmemory
+if redis.call('ZREM', KEYS[1] .. 'lease', ARGV[1]) == 0 then return 'stale' end
+redis.call('UNLINK', key)
+change_counter(task.queue, 'running', -1)
+end_task(task, state, body, state ~= 's' and string.match(body, '"reason":"([^"]*)"') or '')
+flush_changes()
+return state

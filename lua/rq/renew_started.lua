@@ -1,0 +1,24 @@
+--[[
+rq/renew_started: keeps RQ from giving up on started jobs that wait to run again.
+
+KEYS[1]  root      prefix of every key of the shard
+
+ARGV[1]  jobs      what RQ's key of a job has before the id
+ARGV[2]  started   RQ's key of a queue's started registry
+
+Returns  how many entries were renewed; call again if that is above 0
+
+RQ fails a job whose entry has expired. So each of the 200 oldest entries that expires within 30 s gets another 90 s, if
+its job has an unfinished task.
+]]
+--- @include lib/clock
+--- @include lib/record
+local now_s, renewed = math.floor(now / 1000), 0
+for _, entry in ipairs(redis.call('ZRANGEBYSCORE', ARGV[2], 0, now_s + 30, 'LIMIT', 0, 200)) do
+  local id = redis.pcall('HGET', ARGV[1] .. string.match(entry, '^[^:]*'), 'coordq_task')
+  local task = type(id) == 'string' and load_record(id)
+  if task and (task.state == 'q' or task.state == 'r') then
+    renewed = renewed + redis.call('ZADD', ARGV[2], 'XX', 'CH', now_s + 90, entry)
+  end
+end
+return renewed

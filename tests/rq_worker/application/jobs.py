@@ -1,0 +1,135 @@
+"""The jobs of an RQ application. Nothing in here knows of coordq."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from typing import Any
+
+import rq
+from rq.job import Job
+
+
+def _job() -> Job:
+    job = rq.get_current_job()
+    assert job is not None
+    return job
+
+
+def _count_run() -> int:
+    """Writes down this run and its process; returns its number."""
+    job = _job()
+    return int(job.connection.rpush(f"runs:{job.id}", os.getpid()))
+
+
+def add(a: int, b: int) -> int:
+    return a + b
+
+
+def note(word: str) -> None:
+    _job().connection.rpush("notes", word)
+
+
+def fail() -> None:
+    _count_run()
+    raise ValueError("no")
+
+
+def flaky(failures: int) -> int:
+    if (run := _count_run()) <= failures:
+        raise RuntimeError(f"run {run}")
+    return run
+
+
+def gated(gate: str = "gate") -> int:
+    """Waits until the key `gate` exists, also while Redis is away."""
+    run = _count_run()
+    while True:
+        try:
+            if _job().connection.exists(gate):
+                return run
+        except Exception:  # noqa: BLE001, S110 - the tests restart Redis
+            pass
+        time.sleep(0.02)
+
+
+def gated_with_subprocess() -> int:
+    sleeper = subprocess.Popen(["sleep", "600"])
+    _job().connection.rpush("subprocesses", sleeper.pid)
+    try:
+        return gated()
+    finally:
+        sleeper.kill()
+
+
+def deadly(deaths: int) -> int:
+    """Kills its process in its first runs."""
+    if (run := _count_run()) <= deaths:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return run
+
+
+def blocked() -> int:
+    """Stays in C code, where no signal handler runs."""
+    _count_run()
+    return sum(range(10**15))
+
+
+def sleepy() -> None:
+    time.sleep(600)
+
+
+def pid() -> int:
+    return os.getpid()
+
+
+def on_success(job: Job, connection: Any, result: Any) -> None:
+    connection.rpush(f"callbacks:{job.id}", f"success {result}")
+
+
+def on_failure(job: Job, connection: Any, kind: type, *_: Any) -> None:
+    connection.rpush(f"callbacks:{job.id}", f"failure {kind.__name__}")
+
+
+def on_stopped(job: Job, connection: Any) -> None:
+    connection.rpush(f"callbacks:{job.id}", "stopped")
+
+
+def gated_callback(job: Job, connection: Any, _result: Any) -> None:
+    """Holds the first run between the job's end and its commit, until the key `commit` exists."""
+    if connection.incr(f"in-callback:{job.id}") == 1:
+        while not connection.exists("commit"):
+            time.sleep(0.02)
+
+
+def note_error(job: Job, kind: type, *_: Any) -> None:
+    job.connection.rpush("errors", kind.__name__)
+
+
+def broken_handler(*_: Any) -> None:
+    raise RuntimeError("the handler is broken")
+
+
+class LoudJob(Job):
+    def perform(self) -> Any:
+        return f"{super().perform()}!"
+
+
+class DiesAfterCommit(rq.Worker):
+    """Kills the child process between RQ's commit and the end of the task, once."""
+
+    def monitor_work_horse(self, *args: Any) -> None:
+        super().monitor_work_horse(*args)
+        if self.connection.incr("deaths") == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+class DiesBeforeStart(rq.Worker):
+    """Kills the child process between the claim and RQ's first record of the run, once."""
+
+    def prepare_execution(self, job: Job) -> Any:
+        if self.connection.incr("deaths") == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return super().prepare_execution(job)
