@@ -102,10 +102,13 @@ with coordq.connect() as client:
     assert client.plans.open("release", me="bob")["docs"].title == "Write the guide"
 """,
     "rq": """
-import coordq, redis, rq
+import coordq, redis, rq, subprocess, sys
 with coordq.connect("embedded://data"):
     queue = rq.Queue(connection=redis.Redis(unix_socket_path="data/redis.sock"))
-    assert queue.enqueue("math.sqrt", 4).id in queue.job_ids
+    job = queue.enqueue("math.sqrt", 4)
+    worker = "-m coordq worker --rq default --burst --url embedded://data".split()
+    subprocess.run([sys.executable, *worker], check=True)
+    assert job.return_value() == 2
 """,
     "semantic": """
 import coordq

@@ -15,7 +15,7 @@ from tests.waiting import wait_until
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 PROGRAMS = (
     *("bench", "calm", "drill", "failover", "generate_sync_client", "measure", "partition"),
-    *("check_install", "run_chaos", "soak", "stutter", "swarm"),
+    *("check_install", "compare_rq", "run_chaos", "soak", "stutter", "swarm"),
 )
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 from rq import Callback, Queue, Retry
-from rq.job import Job
+from rq.job import Dependency, Job
 
 import coordq
 from tests.proxy import LossyProxy
@@ -137,6 +137,19 @@ def test_a_kill_after_the_commit_repeats_nothing(
     assert (task.state, task.crashes) == ("cancelled" if "retry" in options else "succeeded", 1)
     assert len(runs(job)) == 1
     assert queue.connection.keys("*rq-outcome*") == []
+
+
+def test_a_kill_after_a_failure_leaves_no_dependent_behind(
+    new_worker: NewWorker, queue: Queue
+) -> None:
+    """RQ enqueues those that allow a failure only after its commit."""
+    job = queue.enqueue("jobs.fail")
+    dependent = queue.enqueue("jobs.add", 1, 2, depends_on=Dependency([job], allow_failure=True))
+
+    new_worker("--rq-queue-class", "jobs.DiesBeforeDependents")
+
+    assert result_of(dependent) == 3
+    assert len(runs(job)) == 1
 
 
 def test_a_kill_after_the_claim_loses_nothing(new_worker: NewWorker, queue: Queue) -> None:

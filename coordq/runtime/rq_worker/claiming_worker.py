@@ -30,7 +30,13 @@ from coordq.errors import CoordqError, InvalidOption
 from coordq.runtime.redis_outages import OutageLog
 from coordq.runtime.rq_worker import horse, outcomes
 from coordq.runtime.rq_worker.job_claims import RETRY_S, CommitRefused, JobClaims
-from coordq.runtime.rq_worker.recovery import FIRST_CLAIM, JobNotWanted, UnreadableJob, load_job
+from coordq.runtime.rq_worker.recovery import (
+    FIRST_CLAIM,
+    JobNotWanted,
+    UnreadableJob,
+    enqueue_missed_dependents,
+    load_job,
+)
 from coordq.runtime.worker.shared_claim_table import CounterField
 from coordq.stored_data import READ_ERRORS
 from coordq.work.claim import Claim
@@ -63,7 +69,10 @@ class JobRun:
     horse_pid: int = 0
     kill_reason: KillReason = ""
     """Why the horse was killed on purpose."""
+    exit_status: int | None = 0
+    """Of the horse, as `wait` has it."""
     horse_died: bool = False
+    """It has ended, and RQ does not have the job as finished or failed."""
     redis_failed: bool = False
     """RQ could not write its records. That is no failure of the job."""
     error: BaseException | None = None
@@ -150,13 +159,14 @@ class ClaimingWorker(_RQWorker):
         """The job of the new claim; None if its task has ended without a run."""
         claim = self.claims.held
         assert claim is not None
-        if claim.version > FIRST_CLAIM and self.claims.finish():
-            return None  # its last worker died after the commit
         try:
             args = read_job_args(claim.args)
             queue = {one.name: one for one in self.queues}[args.queue]
         except READ_ERRORS:
             self._end_without_job(UnreadableJob("The task names no job of this worker's queues."))
+            return None
+        if claim.version > FIRST_CLAIM and self.claims.finish():  # it was committed before a crash
+            enqueue_missed_dependents(queue, args.job)
             return None
         try:
             job = load_job(queue, claim, args)
@@ -205,6 +215,8 @@ class ClaimingWorker(_RQWorker):
         if not self.claims.finish():
             self.claims.release(crashed=not run.redis_failed and run.kill_reason != "lost")
             time.sleep(RETRY_S if run.redis_failed else 0)
+        elif run.exit_status:
+            enqueue_missed_dependents(queue, job.id)
 
     def _end_run(self, run: JobRun) -> None:
         if run.horse_pid:  # an error has ended the wait for it
@@ -242,8 +254,10 @@ class ClaimingWorker(_RQWorker):
         """Wait until the horse has ended. A job whose task was cancelled counts as stopped."""
         ended = super().wait_for_horse()
         self._set_horse(0)
-        if self.job_run is not None and self.job_run.kill_reason == "cancelled":
-            self._stopped_job_id = self.job_run.job.id
+        if (run := self.job_run) is not None:
+            run.exit_status = ended[1]
+            if run.kill_reason == "cancelled":
+                self._stopped_job_id = run.job.id
         return ended
 
     def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:

@@ -9,6 +9,7 @@ from typing import Final
 from rq.exceptions import DeserializationError
 from rq.job import Job
 from rq.serializers import DefaultSerializer
+from rq.utils import import_attribute
 
 from coordq.work.rq_jobs import CANCELLED, FAILED, SUCCEEDED
 from coordq.work.stored_error import error_body
@@ -37,12 +38,12 @@ def advice(job: Job, error: BaseException) -> str:
     """What to do about a job that could not be started; "" if the job itself has failed."""
     if isinstance(error, DeserializationError):
         return _advice_on_data(job, error.__cause__)
-    if any(frame.name == "import_attribute" for frame in traceback.extract_tb(error.__traceback__)):
-        return (
-            f"The function {job.func_name!r} or a callback cannot be imported. Start the worker "
-            "in the application's folder or set PYTHONPATH, and see that its module can be "
-            "imported there."
-        )
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        if frame.f_code is import_attribute.__code__:
+            return (
+                f"{frame.f_locals['name']!r} cannot be imported. Start the worker in the "
+                "application's folder or set PYTHONPATH, and see that the module's own imports work."
+            )
     return ""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import traceback
 from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
@@ -60,7 +61,7 @@ def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exce
     if not queue.connection.exists(key):
         raise JobNotWanted("it was deleted")
     has_data = isinstance(error, RedisError) or queue.connection.hexists(key, "data")
-    problem = f"{type(error).__name__}: {error!s:.200}" if has_data else "it has no data"
+    problem = _describe(error) if has_data else "it has no data"
     try:
         job = queue.create_job("coordq.unreadable_job", job_id=args.job, timeout=60)
     except (TypeError, ValueError):
@@ -76,6 +77,13 @@ def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exce
     message = f"RQ cannot read job {job.id} ({problem}). Its record is now at the key {kept}."
     job.perform = _raising(UnreadableJob(message))  # type: ignore[method-assign]
     return job
+
+
+def _describe(error: Exception) -> str:
+    """The error, and the line of RQ that reads the damaged field: most errors do not name it."""
+    frames = traceback.extract_tb(error.__traceback__)
+    lines = "".join(f", in `{frame.line}`" for frame in frames if frame.name == "restore")
+    return f"{type(error).__name__}: {error!s:.200}{lines}"
 
 
 def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
@@ -115,6 +123,18 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         times = pluralize(claim.crashes, "time")
         message = f"Its worker died {times} while running it, which is the limit (--rq-attempts)."
         job.perform = _raising(AbandonedJobError(message))  # type: ignore[method-assign]
+
+
+def enqueue_missed_dependents(queue: Queue, job_id: str) -> None:
+    """Do what RQ does only after its commit, for a process that may have died in between."""
+    try:
+        job = queue.fetch_job(job_id)
+        if job and job.get_status(refresh=False) in {JobStatus.FAILED, JobStatus.STOPPED}:
+            queue.enqueue_dependents(job)
+        if hasattr(queue, "ready_job_registry"):  # since rq 3
+            queue.ready_job_registry.cleanup()
+    except Exception as error:  # noqa: BLE001 - one damaged job must not end the worker
+        _log.warning("job %s: its dependents could not be enqueued: %r", job_id, error)
 
 
 def _raising(error: Exception) -> Callable[[], Any]:

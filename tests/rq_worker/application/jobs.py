@@ -126,6 +126,15 @@ class DiesAfterCommit(rq.Worker):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+class DiesBeforeDependents(rq.Queue):
+    """Kills the horse between the commit of a failure and the start of its dependents, once."""
+
+    def enqueue_dependents(self, *args: Any, **kwargs: Any) -> Any:
+        if self.connection.incr("deaths") == 1:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return super().enqueue_dependents(*args, **kwargs)
+
+
 class DiesBeforeStart(rq.Worker):
     """Kills the child process between the claim and RQ's first record of the run, once."""
 
