@@ -71,6 +71,9 @@ class ChildWorker(ClaimingWorker):
         except Exception as error:  # noqa: BLE001 - or no later command would be read
             _log.warning("a command for RQ's worker is ignored: %r", error)
 
+    def unsubscribe(self) -> None:
+        """Leaves that to the exit: RQ's way may wait a minute for redis-py's thread."""
+
     def on_idle(self) -> None:
         self.child.on_idle()
 

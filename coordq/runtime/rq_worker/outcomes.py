@@ -42,7 +42,7 @@ def advice(job: Job, error: BaseException) -> str:
         if frame.f_code is import_attribute.__code__:
             return (
                 f"{frame.f_locals['name']!r} cannot be imported. Start the worker in the "
-                "application's folder or set PYTHONPATH, and see that the module's own imports work."
+                "application's folder or set PYTHONPATH, and check the module's own imports."
             )
     return ""
 
