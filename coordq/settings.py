@@ -27,6 +27,11 @@ def rq_url() -> str | None:
     return os.environ.get("RQ_REDIS_URL") or None
 
 
+def rq_key_prefix() -> str:
+    """RQ_KEY_PREFIX, with which rq 3 begins its keys."""
+    return os.environ.get("RQ_KEY_PREFIX") or "rq"
+
+
 def project_folder() -> Path:
     """The project that this process belongs to; each has an embedded server of its own.
 

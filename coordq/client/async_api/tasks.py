@@ -18,8 +18,9 @@ from coordq.client.async_api.concurrency import per_loop
 from coordq.client.async_api.progress_poller import AsyncProgressPoller
 from coordq.client.async_api.state.claimed_task import AsyncClaimedTask
 from coordq.client.completion import TASKS
-from coordq.client.operations import approvals, dead_letters, dependencies, explain, follow, tasks
+from coordq.client.operations import approvals, dead_letters, dependencies, follow, tasks
 from coordq.client.result import result_of
+from coordq.client.rq_views.explain import explain_task_or_job
 from coordq.client.task_builder import Item, TaskBuilder, split_item
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidOption
@@ -253,8 +254,12 @@ class AsyncTasksAPI(AsyncAPIBase):
         return await self._run(tasks.get_task(task_id))
 
     async def why(self, task_id: str) -> str:
-        """Explains in a sentence why a task, or a flow, is not running. Raises TaskNotFound."""
-        return await self._run(explain.explain_task(self._namespace, self._shards, task_id))
+        """Explains in a sentence why a task, a flow or a job of RQ is not running.
+
+        Raises TaskNotFound.
+        """
+        kind = self._engine.address.kind
+        return await self._run(explain_task_or_job(self._namespace, self._shards, kind, task_id))
 
     async def list(
         self,

@@ -13,8 +13,9 @@ from uuid import uuid4
 from coordq.blocking_waits import check_may_wait
 from coordq.client import arguments
 from coordq.client.completion import TASKS
-from coordq.client.operations import approvals, dead_letters, dependencies, explain, follow, tasks
+from coordq.client.operations import approvals, dead_letters, dependencies, follow, tasks
 from coordq.client.result import result_of
+from coordq.client.rq_views.explain import explain_task_or_job
 from coordq.client.sync_api.base import APIBase
 from coordq.client.sync_api.batcher import Batcher
 from coordq.client.sync_api.completion_waiter import CompletionWaiter
@@ -248,8 +249,12 @@ class TasksAPI(APIBase):
         return self._run(tasks.get_task(task_id))
 
     def why(self, task_id: str) -> str:
-        """Explains in a sentence why a task, or a flow, is not running. Raises TaskNotFound."""
-        return self._run(explain.explain_task(self._namespace, self._shards, task_id))
+        """Explains in a sentence why a task, a flow or a job of RQ is not running.
+
+        Raises TaskNotFound.
+        """
+        kind = self._engine.address.kind
+        return self._run(explain_task_or_job(self._namespace, self._shards, kind, task_id))
 
     def list(
         self,

@@ -94,6 +94,7 @@ def pointing_to_flow(client: Client, task_id: str, command: str) -> Iterator[Non
             raise TaskNotFound(
                 f"{task_id} is flow {name!r}, not a task: use `coordq flow {command} {task_id}`.",
                 id=task_id,
+                flow=name,
             ) from error
         raise
 

@@ -36,6 +36,8 @@ class Column:
     """The column with the highest number is left out first; 0: it always stays."""
     truncate: bool = False
     """Whether long texts are cut; otherwise they continue on the next line."""
+    short_max: int = SHORT_TEXT_MAX
+    """Other columns are left out to keep texts up to this length on one line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +167,7 @@ def _width(column: Column, lengths: Sequence[int]) -> int:
     """The smallest width that a column needs, in characters."""
     if column.truncate:
         return max(len(column.title), TRUNCATED_WIDTH_MIN)
-    short = (one if one <= SHORT_TEXT_MAX else TRUNCATED_WIDTH_MIN for one in lengths)
+    short = (one if one <= column.short_max else TRUNCATED_WIDTH_MIN for one in lengths)
     return max([len(column.title), *short])
 
 

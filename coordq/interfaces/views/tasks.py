@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from coordq.work.task import Task
 
 TASK_COLUMNS: Final = (
-    Column("ID"),
+    Column("ID", short_max=36),  # RQ's ids are UUIDs
     Column("State"),
     Column("Name", drop=1),
     Column("Queue", drop=4),
@@ -58,10 +58,20 @@ def task_rows(tasks: Iterable[Task]) -> list[Row]:
             task.priority,
             f"{task.attempt}/{task.max_attempts}",
             format_age(task.since_ms, now),
-            note(task.error, None if task.state.ended else task.worker),
+            _task_note(task),
         )
         for task in tasks
     ]
+
+
+def _task_note(task: Task) -> str:
+    """The note of a task; for one of RQ's jobs, after its description."""
+    from coordq.work.rq_jobs import TASK_NAME
+
+    text = note(task.error, None if task.state.ended else task.worker)
+    if task.spec.name != TASK_NAME or not isinstance(task.args, dict):
+        return text
+    return one_line(f"{task.args.get('description', '')} {text}")
 
 
 def note(error: dict[str, Any] | None, worker: str | None) -> str:

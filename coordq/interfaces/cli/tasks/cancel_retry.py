@@ -29,14 +29,21 @@ Outcome = tuple[str, dict[str, Any]]
 def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes: bool) -> None:
     """Cancel tasks; running ones are interrupted.
 
-    The tasks that they have spawned are cancelled too, unless they are detached.
+    The tasks that they have spawned are cancelled too, unless they are detached. The id of one
+    of RQ's jobs stops that job, if a coordq worker runs it.
     """
     if len(set(ids)) > 1:
         confirm(f"Cancel {len(set(ids))} tasks?", yes=yes)
 
     def cancel(client: Client, task_id: str) -> Outcome:
-        with pointing_to_flow(client, task_id, "cancel"):
-            result = client.tasks.cancel(task_id, reason=reason)
+        try:
+            with pointing_to_flow(client, task_id, "cancel"):
+                result = client.tasks.cancel(task_id, reason=reason)
+        except TaskNotFound as error:
+            from coordq.interfaces.cli.tasks.rq_jobs import task_instead
+
+            running = task_instead(client, task_id, error, cancel=True)
+            result = client.tasks.cancel(running, reason=reason)
         if result.requested:
             text = f"running, cancellation requested from worker {result.worker}"
         elif result.state == "cancelled":
@@ -53,16 +60,21 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes
 def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
     """Run failed, cancelled or scheduled tasks now, with all their attempts.
 
-    The id of a flow retries that flow.
+    The id of a flow retries that flow. The id of one of RQ's jobs retries that job, if it has
+    failed or was stopped on a coordq worker.
     """
 
     def retry(client: Client, task_id: str) -> Outcome:
         try:
             state: str = client.tasks.retry(task_id).state.value
         except TaskNotFound as error:
-            if "flow" not in error.facts:
-                raise
-            state = client.flows.retry(task_id).state
+            from coordq.interfaces.cli.tasks.rq_jobs import task_instead
+
+            if "flow" in error.facts:
+                state = client.flows.retry(task_id).state
+            else:
+                ended = task_instead(client, task_id, error, cancel=False)
+                state = client.tasks.retry(ended).state.value
         return state, {"state": state, "worker": None}
 
     with printing_warnings(cli):

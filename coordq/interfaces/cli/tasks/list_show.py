@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from threading import Event as Pause
 from typing import TYPE_CHECKING, Final
 
 import click
 
+from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, pointing_to_flow, why_task_waits
@@ -64,12 +66,18 @@ def list_command(
     """List tasks.
 
     Running tasks come first, then suspended, ready, scheduled and waiting ones, dead letters, and
-    tasks that have ended recently.
+    tasks that have ended recently. RQ's jobs have RQ's id, and the name of their function.
     """
 
     def find() -> list[Task]:
         return find_tasks(
-            cli.client, state=state, queue=queue, name=name, older_than_s=older_than, limit=limit
+            cli.client,
+            state=state,
+            queue=queue,
+            name=name,
+            older_than_s=older_than,
+            limit=limit,
+            rq_jobs=True,
         )
 
     if watch and not cli.json:
@@ -88,14 +96,22 @@ def find_tasks(
     name: str,
     older_than_s: float | None,
     limit: int,
+    rq_jobs: bool = False,
 ) -> list[Task]:
-    """The tasks that match the filters."""
-    if older_than_s is None:
-        return client.tasks.list(state=state, queue=queue, name=name, limit=limit)
+    """The tasks that match the filters. rq_jobs: with RQ's jobs, under RQ's ids."""
+    from coordq.client import arguments
+    from coordq.client.operations.run_operation import run_operation
+    from coordq.client.rq_views.listing import list_with_jobs
     from coordq.clock import redis_now_ms
 
-    latest_ms = redis_now_ms() - older_than_s * 1000
-    tasks = client.tasks.list(state=state, queue=queue, name=name, limit=READ_MAX)
+    engine, most = client.engine, limit if older_than_s is None else READ_MAX
+    latest_ms = math.inf if older_than_s is None else redis_now_ms() - older_than_s * 1000
+    if rq_jobs:
+        kind, wanted = engine.address.kind, arguments.state(state)
+        read = list_with_jobs(engine.shards, kind, state=wanted, queue=queue, name=name, limit=most)
+        tasks = run_operation(engine, read)
+    else:
+        tasks = client.tasks.list(state=state, queue=queue, name=name, limit=most)
     return [task for task in tasks if task.since_ms <= latest_ms][:limit]
 
 
@@ -107,10 +123,20 @@ def print_tasks(cli: GlobalOptions, tasks: list[Task]) -> None:
 @click.command("show", cls=CLICommand)
 @_id_argument
 def show_command(cli: GlobalOptions, *, task_id: str) -> None:
-    """Show everything about a task."""
-    with pointing_to_flow(cli.client, task_id, "show"):
-        task = cli.client.tasks.get(task_id)
-    reason = cli.client.tasks.why(task_id) if task.state in WAITING else ""
+    """Show everything about a task.
+
+    ID may also be that of one of RQ's jobs.
+    """
+    from coordq.client.rq_views.jobs import job_id_of
+    from coordq.interfaces.cli.tasks.rq_jobs import job_instead, show_job
+
+    try:
+        with pointing_to_flow(cli.client, task_id, "show"):
+            task = cli.client.tasks.get(task_id)
+    except TaskNotFound as error:
+        show_job(cli, job_instead(cli.client, task_id, error))
+        return
+    reason = cli.client.tasks.why(task_id) if task.state in WAITING or job_id_of(task) else ""
     if cli.json:
         print_json(task.to_json() | ({"why": reason} if reason else {}))
         return
@@ -143,7 +169,10 @@ def result_command(cli: GlobalOptions, *, task_id: str, timeout: float | None) -
 @click.command("why", cls=CLICommand)
 @_id_argument
 def why_command(cli: GlobalOptions, *, task_id: str) -> None:
-    """Explain why a task is not running."""
+    """Explain why a task is not running.
+
+    ID may also be that of a flow, or of one of RQ's jobs.
+    """
     reason = cli.client.tasks.why(task_id)
     cli.print({"id": task_id, "why": reason}, printable(reason))
 
@@ -172,8 +201,6 @@ def logs_command(cli: GlobalOptions, *, task_id: str, follow: bool) -> None:
 
 
 def _has_ended(client: Client, task_id: str) -> bool:
-    from coordq.errors import TaskNotFound
-
     try:
         return client.tasks.get(task_id).state.ended
     except TaskNotFound:

@@ -27,14 +27,18 @@ INTERVAL_MIN_S: Final = 0.1
 def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
     """Show the leader, queues and workers, live.
 
-    Press q to end.
+    The queue rq:NAME also counts the jobs that wait in RQ's queue NAME. Press q to end.
     """
     if on_terminal() and not once and not cli.json:
         from coordq.interfaces.views.live import TerminalDashboard, watch
 
         watch(TerminalDashboard(cli.client).draw, every_s=max(INTERVAL_MIN_S, interval))
         return
-    stats = cli.client.stats()
+    from coordq.client.operations.run_operation import run_operation
+    from coordq.client.rq_views.listing import add_backlog
+
+    engine = cli.client.engine
+    stats = run_operation(engine, add_backlog(engine.address.kind, cli.client.stats()))
     fleet = cli.client.fleet.status()
     if cli.json:
         print_json({**stats.to_json(), "fleet": fleet})

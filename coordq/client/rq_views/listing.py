@@ -1,0 +1,151 @@
+"""Adds RQ's jobs to lists of tasks, and RQ's backlog to the statistics of queues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+
+from coordq.client import arguments
+from coordq.client.operations import tasks
+from coordq.client.operations.operation import PAGE, Operation
+from coordq.client.rq_views import jobs
+from coordq.client.rq_views.jobs import RQJob, ask, queue_of_tasks
+from coordq.clock import redis_now_ms
+from coordq.engine import rq_keys
+from coordq.work import queries
+from coordq.work.queue import NamespaceStats, merge_queues, read_queue
+from coordq.work.rq_jobs import TASK_NAME
+from coordq.work.spec import TaskSpec
+from coordq.work.task import Task, TaskState
+
+_WAITING_IN: Final = {
+    TaskState.READY: ("LRANGE", rq_keys.queue),
+    TaskState.SCHEDULED: ("ZRANGE", rq_keys.scheduled),
+    TaskState.WAITING: ("ZRANGE", rq_keys.deferred),
+}
+"""Where RQ has the jobs without a task, by the state in which they are listed."""
+
+
+def list_with_jobs(
+    shards: int, kind: str, *, state: TaskState | None, queue: str, name: str, limit: int
+) -> Operation[list[Task]]:
+    """Like `list_tasks`, with RQ's jobs as `name_jobs` shows them. kind: as in `has_rq`."""
+    rq_queues = yield from _queue_names(kind)
+    if not rq_queues:
+        return (
+            yield from tasks.list_tasks(shards, state=state, queue=queue, name=name, limit=limit)
+        )
+    arguments.wanted("task", name)
+    own = queue_of_tasks(queue) if queue in rq_queues else arguments.wanted("queue", queue)
+    queues = sorted({queue, own})
+    found: list[Task] = []
+    for wanted in tasks.LIST_ORDER if state is None else (state,):
+        for one in queues:
+            for shard in range(shards):
+                found += yield from _tasks(shard, wanted, one, name, limit - len(found))
+        for one in rq_queues if wanted in _WAITING_IN else ():
+            if not queue or queue_of_tasks(one) in queues:
+                found += yield from _waiting_jobs(wanted, one, name, limit - len(found))
+    return found
+
+
+def _tasks(
+    shard: int, state: TaskState, queue: str, name: str, limit: int
+) -> Operation[list[Task]]:
+    found: list[Task] = []
+    offset = 0
+    while len(found) < limit:
+        page: queries.TaskPage = yield queries.list_tasks(
+            shard, state, queue=queue, offset=offset, limit=min(PAGE, max(50, limit))
+        )
+        if not page.scanned:
+            break
+        offset += page.scanned
+        runs = (one for one in page.tasks if not (jobs.job_id_of(one) and jobs.is_continued(one)))
+        found += [one for one in (yield from name_jobs(runs)) if _has_name(one, name)]
+    return found[:limit]
+
+
+def _waiting_jobs(state: TaskState, queue: str, name: str, limit: int) -> Operation[list[Task]]:
+    command, key = _WAITING_IN[state]
+    found: list[Task] = []
+    offset = 0
+    while len(found) < limit:
+        ids = yield from ask(command, key(queue), offset, offset + PAGE - 1)
+        for job_id in ids or ():
+            job = yield from jobs.read_job(job_id.decode(errors="replace"))
+            if job and _has_name(row := _as_task(job, queue, state), name):
+                found.append(row)
+            if len(found) == limit:
+                break
+        if len(ids or ()) < PAGE:
+            break
+        offset += PAGE
+    return found
+
+
+def _has_name(task: Task, name: str) -> bool:
+    return name in {"", task.name, task.spec.name}
+
+
+def name_jobs(listed: Iterable[Task]) -> Operation[list[Task]]:
+    """Gives the tasks of RQ's jobs RQ's id and the function's name. `args["task"]` keeps the id."""
+    named = []
+    for task in listed:
+        if not (job_id := jobs.job_id_of(task)):
+            named.append(task)
+            continue
+        job, args = (yield from jobs.read_job(job_id)), {**(task.args or {}), "task": task.id}
+        function = job.function if job else jobs.function_described(str(args.get("description")))
+        named.append(replace(task, id=job_id, name=function, args=args))
+    return named
+
+
+def _as_task(job: RQJob, queue: str, state: TaskState) -> Task:
+    spec = TaskSpec(queue_of_tasks(queue), TASK_NAME, max_attempts=1)
+    args = {"job": job.id, "queue": queue, "description": job.description}
+    return Task(
+        id=job.id,
+        name=job.function,
+        queue=spec.queue,
+        state=state,
+        version=0,
+        fence=0,
+        attempt=0,
+        crashes=0,
+        spec=spec,
+        created_ms=job.created_ms,
+        since_ms=max(job.created_ms, job.enqueued_ms, job.ended_ms),
+        worker=None,
+        cancel_requested=False,
+        args={**args, "enqueued_at": job.enqueued_at, "task": None},
+    )
+
+
+def add_backlog(kind: str, stats: NamespaceStats) -> Operation[NamespaceStats]:
+    """Counts RQ's queued and scheduled jobs in the queues of their tasks. kind: as in `has_rq`."""
+    queues = {queue.name: queue for queue in stats.queues}
+    for rq_queue in (yield from _queue_names(kind)):
+        name, key = queue_of_tasks(rq_queue), rq_keys.queue(rq_queue)
+        ready = (yield from ask("LLEN", key)) or 0
+        scheduled = (yield from ask("ZCARD", rq_keys.scheduled(rq_queue))) or 0
+        oldest_ms = -1
+        if ready and (first := (yield from ask("LINDEX", key, 0))):
+            at = yield from ask("HGET", rq_keys.job(first.decode(errors="replace")), "enqueued_at")
+            oldest_ms = max(0, redis_now_ms() - since) if (since := jobs.read_time(at)) else -1
+        backlog = replace(read_queue(name, [], oldest_ms), ready=ready, scheduled=scheduled)
+        queues[name] = merge_queues([queues[name], backlog]) if name in queues else backlog
+    return replace(stats, queues=tuple(queues[name] for name in sorted(queues)))
+
+
+def _queue_names(kind: str) -> Operation[list[str]]:
+    names: set[str] = set()
+    cursor = 0
+    while kind != "cluster":
+        page = yield from ask("SSCAN", rq_keys.queues(), cursor, "COUNT", PAGE)
+        cursor, members = (int(page[0]), page[1]) if page else (0, ())
+        names |= {one.decode(errors="replace").removeprefix(rq_keys.queue("")) for one in members}
+        if not cursor:
+            break
+    return sorted(names)
