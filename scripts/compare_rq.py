@@ -22,6 +22,7 @@ from statistics import median, quantiles
 import rq
 from redis import Redis
 from rq.job import Job
+from rq.version import VERSION
 
 from benchmarks import report
 from benchmarks.processes import BenchmarkProcess, ProcessGroup, end_on_signals, wait_until
@@ -104,7 +105,7 @@ def enqueue(queue: rq.Queue, function: str, jobs: int) -> list[Job]:
 
 def finished(queue: rq.Queue) -> int:
     """How many jobs have finished."""
-    return queue.finished_job_registry.get_job_count(cleanup=False)
+    return int(queue.finished_job_registry.get_job_count(cleanup=False))
 
 
 def rate(queue: rq.Queue, function: str, jobs: int) -> float:
@@ -190,7 +191,7 @@ def main() -> int:
     options = parser.parse_args()
     end_on_signals()
     with BenchmarkServer() as server:
-        facts = report.describe_machine(server.version) | {"rq": rq.VERSION} | vars(options)
+        facts = report.describe_machine(server.version) | {"rq": VERSION} | vars(options)
         figures = measure(server, **vars(options))
     ours = figures[COORDQ]
     rows = [(name, *(shown(figures[kind][name]) for kind in KINDS)) for name in ours]
