@@ -104,6 +104,7 @@ SECTIONS: Final[Sections] = {
         "dev": CommandSpec(
             "system.dev", "Run Redis, a supervisor and a worker for development, with a live view."
         ),
+        "rq": CommandSpec("workers.rq", "Turn the jobs of RQ's queues into tasks."),
         "demo": CommandSpec("system.demo", "Run a demo: a worker is killed, and no task is lost."),
         "doctor": CommandSpec(
             "system.doctor", "Check the settings and the state of Redis and the fleet."
