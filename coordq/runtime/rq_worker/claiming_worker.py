@@ -181,7 +181,7 @@ class ClaimingWorker(_RQWorker):
         self.reorder_queues(reference_queue=queue)
         job.redis_server_version = self.redis_server_version
         shown = f"{job.description} ({job.id})" if self.log_job_description else job.id
-        self.log.info("%s: %s", queue.name, shown)
+        self.log.info("Worker %s: %s: %s", self.name, queue.name, shown)
         return job, queue
 
     def _end_without_job(self, error: Exception, job_id: str = "?") -> None:
@@ -262,10 +262,13 @@ class ClaimingWorker(_RQWorker):
 
     def kill_horse(self, sig: signal.Signals = signal.SIGKILL) -> None:
         """Kill the horse for RQ. Its job does not run again."""
+        pid = self.horse_pid
         if (run := self.job_run) is not None:
             run.kill("rq", sig)
-        elif pid := self.horse_pid:
+        elif pid:
             horse.kill_horse(pid, sig)
+        if pid:
+            self.log.info("Worker %s: killed horse pid %s", self.name, pid)
 
     # -- committing ----------------------------------------------------------------------------
 
