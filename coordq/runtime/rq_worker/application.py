@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 from rq import Queue, Worker
+from rq.job import Job
 from rq.logutils import colorizer
 from rq.serializers import DefaultSerializer, resolve_serializer
 from rq.utils import import_attribute, import_job_class, import_queue_class, import_worker_class
+from rq.version import VERSION
 
 from coordq.engine.rq_redis import Redis
 from coordq.errors import InvalidOption
@@ -39,6 +41,8 @@ def build_worker(mixin: type[M], settings: RQSettings, connection: Redis, *, nam
     if serializer not in {None, DefaultSerializer, pickle}:
         # Some of RQ's code reads jobs with its default serializer, whatever the worker's is.
         DefaultSerializer.loads = staticmethod(_refuse_pickle)
+        if VERSION.startswith("2."):
+            _keep_unreadable_meta()
     base = _load("--rq-worker-class", settings.worker_class, import_worker_class) or Worker
     return with_mixin(mixin, base)(
         list(dict.fromkeys(settings.queues)),
@@ -69,6 +73,20 @@ def _load(option: str, path: str, load: Callable[[str], T]) -> T | None:
 
 def _refuse_pickle(_data: bytes) -> NoReturn:
     raise pickle.UnpicklingError("this worker refuses pickle (--rq-serializer)")
+
+
+def _keep_unreadable_meta() -> None:
+    """Leave meta that cannot be read as it is stored, as rq 3 does.
+
+    rq 2 puts its bytes into a dict. JSON cannot write that, so the job could never be saved.
+    """
+    to_dict = Job.to_dict
+
+    def to_saved_dict(job: Job, include_meta: bool = True, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002 - RQ's signature
+        is_unreadable = isinstance(job.meta, dict) and type(job.meta.get("unserialized")) is bytes
+        return to_dict(job, include_meta and not is_unreadable, *args, **kwargs)
+
+    Job.to_dict = to_saved_dict  # type: ignore[assignment]
 
 
 def queues_on(worker: ClaimingWorker, connection: Redis) -> list[Queue]:
