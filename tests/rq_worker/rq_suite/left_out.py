@@ -1,0 +1,29 @@
+"""Which of RQ's tests run against our worker: all that name a worker, but for these."""
+
+_NO_INTERMEDIATE_QUEUE = (
+    "it expects a job that was taken to wait in RQ's intermediate list as queued; "
+    "coordq's script takes it and marks it as started in one step"
+)
+
+LEFT_OUT = {
+    "test_spawn_worker.py": "coordq refuses SpawnWorker, since its jobs could not be fenced",
+    "test_queue.py::TestQueue::test_intermediate_queue": _NO_INTERMEDIATE_QUEUE,
+    **{
+        f"test_intermediate_queue.py::TestIntermediateQueue::{name}": _NO_INTERMEDIATE_QUEUE
+        for name in (
+            "test_cleanup_intermediate_queue",
+            "test_cleanup_intermediate_queue_in_maintenance",
+            "test_no_cleanup_while_in_started_queue",
+        )
+    },
+}
+"""Files and tests, as pytest names them, each with its reason; the same for both majors."""
+
+FULL_FORM_FILES = ("test_cli.py", "test_worker_pool.py")
+"""They take long, and are about the commands that `coordq worker` replaces."""
+
+FULL_FORM_SOURCE = r"sleep\(|Process\(|_process\(|long_running_job|burst_two_workers|/tmp/"
+"""A test whose source matches depends on timing, or shares a file with the other major's run.
+
+Like these files, and the tests that RQ marks as slow, it runs only with FULL_SUITES=1.
+"""
