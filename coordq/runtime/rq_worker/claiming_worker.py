@@ -246,7 +246,8 @@ class ClaimingWorker(_RQWorker):
 
     def main_work_horse(self, job: Job, queue: Queue) -> None:
         """The entry of the horse."""
-        horse.die_with_parent(self._forked_by)
+        if self._forked_by:  # not if it is called in a process that somebody else has started
+            horse.die_with_parent(self._forked_by)
         self.death_penalty_class = horse.watched(self.death_penalty_class)
         super().main_work_horse(job, queue)
 
