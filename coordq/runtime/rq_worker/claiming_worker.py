@@ -168,6 +168,9 @@ class ClaimingWorker(_RQWorker):
         if claim.version > FIRST_CLAIM and self.claims.finish():  # it was committed before a crash
             enqueue_missed_dependents(queue, args.job)
             return None
+        if queue.serializer is not self.serializer:  # in RQ that of the worker counts
+            options: dict[str, Any] = {"job_class": self.job_class, "serializer": self.serializer}
+            queue = self.queue_class(queue.name, self.connection, **options)
         try:
             job = load_job(queue, claim, args)
         except (JobNotWanted, UnreadableJob) as error:
