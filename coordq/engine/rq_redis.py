@@ -30,13 +30,25 @@ Command = tuple[Argument, ...]
 def check_rq_address(address: RedisURL) -> None:
     """Raise InvalidSetting unless one script can reach RQ's keys and coordq's at this address."""
     if address.kind in {"cluster", "fake"}:
-        raise InvalidSetting(
-            f"RQ's queues cannot be used at {address.shown}: one script takes a job from RQ and "
-            "makes its task, so both must be in one database of one server. A single Redis and "
-            "Sentinel work; a Cluster and fake:// do not. Give --url the Redis that RQ uses; "
-            "coordq's other tasks can stay where they are.",
-            url=address.shown,
-        )
+        raise _unusable(address.shown)
+
+
+def check_no_cluster(client: Redis, *, shown: str) -> None:
+    """Raise InvalidSetting if a plain URL, which is `shown`, leads to a node of a Cluster."""
+    with suppress(redis.ResponseError):  # INFO may be forbidden
+        info: Any = client.info("cluster")
+        if info.get("cluster_enabled"):
+            raise _unusable(shown)
+
+
+def _unusable(shown: str) -> InvalidSetting:
+    return InvalidSetting(
+        f"RQ's queues cannot be used at {shown}: one script takes a job from RQ and "
+        "makes its task, so both must be in one database of one server. A single Redis and "
+        "Sentinel work; a Cluster and fake:// do not. Give --url the Redis that RQ uses; "
+        "coordq's other tasks can stay where they are.",
+        url=shown,
+    )
 
 
 def open_rq_redis(engine: Engine) -> Redis:

@@ -83,7 +83,14 @@ def ask(*words: str | int) -> Operation[Any]:
 
 def has_rq(kind: str) -> Operation[bool]:
     """Whether RQ's queues are there. kind: that of the Redis URL; a Cluster is not asked."""
-    return kind != "cluster" and bool((yield from ask("SCARD", rq_keys.queues())))
+    return not (yield from is_cluster(kind)) and bool((yield from ask("SCARD", rq_keys.queues())))
+
+
+def is_cluster(kind: str) -> Operation[bool]:
+    """Whether RQ's keys may be on another node: a plain URL can lead to a Cluster too."""
+    if kind in {"cluster", "fake"}:
+        return kind == "cluster"
+    return b"cluster_enabled:1" in ((yield from ask("INFO", "cluster")) or b"")
 
 
 def read_job(job_id: str) -> Operation[RQJob | None]:

@@ -142,7 +142,8 @@ def add_backlog(kind: str, stats: NamespaceStats) -> Operation[NamespaceStats]:
 def _queue_names(kind: str) -> Operation[list[str]]:
     names: set[str] = set()
     cursor = 0
-    while kind != "cluster":
+    is_cluster = yield from jobs.is_cluster(kind)
+    while not is_cluster:
         page = yield from ask("SSCAN", rq_keys.queues(), cursor, "COUNT", PAGE)
         cursor, members = (int(page[0]), page[1]) if page else (0, ())
         names |= {one.decode(errors="replace").removeprefix(rq_keys.queue("")) for one in members}

@@ -23,7 +23,7 @@ from rq.worker import DequeueStrategy
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.engine.rq_redis import RedisError, check_same_database, open_rq_redis
+from coordq.engine.rq_redis import RedisError, check_no_cluster, check_same_database, open_rq_redis
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import CoordqError
 from coordq.runtime.executor.containment.process_exit import exit_now, force_exit_later
@@ -107,6 +107,7 @@ class RQChildMain:
             attempts=rq.attempts,
         )
         connection, name = open_rq_redis(engine), start.name.replace("/", "-")
+        check_no_cluster(connection, shown=engine.address.shown)
         if other_url := rq_url():
             check_same_database(connection, other_url, shown=engine.address.shown)
         self._worker = application.build_worker(ChildWorker, rq, connection, name=name)
