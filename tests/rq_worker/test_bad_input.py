@@ -17,6 +17,7 @@ from rq import Callback, Queue
 from rq.job import Job
 from rq.serializers import JSONSerializer
 
+from coordq.engine import keys
 from tests.rq_worker.support import (
     NewWorker,
     RQWorkerProcess,
@@ -26,6 +27,7 @@ from tests.rq_worker.support import (
     runs,
 )
 from tests.servers import Server
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
 
@@ -153,6 +155,42 @@ def test_an_id_without_a_job_is_logged(
     assert result_of(queue.enqueue(*ADD)) == 3
     assert words in worker.log()[logged:]
     assert "\x1b" not in worker.log()
+
+
+def test_a_damaged_key_of_a_job_does_not_hold_up_its_queue(
+    shared: tuple[RQWorkerProcess, Queue],
+) -> None:
+    """That is no outage of Redis, after which the job would be tried again for ever."""
+    worker, queue = shared
+    queue.connection.set("rq:executions:damaged", "text")
+
+    queue.enqueue(*ADD, job_id="damaged")
+
+    assert result_of(queue.enqueue(*ADD)) == 3
+    assert "job damaged cannot be loaded" in worker.log()
+    queue.connection.delete(queue.started_job_registry.key)
+
+
+def test_a_plain_url_may_lead_to_a_cluster(new_server: Callable[..., Server]) -> None:
+    """RQ's keys are on another node: the worker says so, and the commands do not ask for them."""
+    server = new_server(**{"cluster-enabled": "yes", "cluster-require-full-coverage": "no"})
+    server.ask("CLUSTER", "ADDSLOTS", server.ask("CLUSTER", "KEYSLOT", keys.root("main", 0)))
+    wait_until(lambda: b"state:ok" in server.ask("CLUSTER", "INFO"), what="the cluster")
+
+    listed, worker = (
+        subprocess.run(
+            [sys.executable, "-m", "coordq", *arguments, "--url", server.url],
+            capture_output=True,
+            text=True,
+            timeout=60,
+            check=False,
+        )
+        for arguments in (["list"], ["worker", "--rq", "default"])
+    )
+
+    assert listed.returncode == 0, listed.stderr
+    assert worker.returncode == 1
+    assert "a Cluster and fake:// do not" in worker.stdout + worker.stderr
 
 
 def test_a_redis_without_rq_is_pointed_out(shared: tuple[RQWorkerProcess, Queue]) -> None:

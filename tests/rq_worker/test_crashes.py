@@ -81,14 +81,17 @@ def test_a_killed_job_runs_again(
     assert client.tasks.result(task_id(job), timeout=60) == {"rq_status": "finished"}
 
 
-def test_what_a_job_has_started_ends_with_its_child(new_worker: NewWorker, queue: Queue) -> None:
+@pytest.mark.parametrize("victim", ["horse", "child"])
+def test_what_a_job_has_started_ends_with_it(
+    new_worker: NewWorker, queue: Queue, victim: str
+) -> None:
     """A subprocess would go on with the work beside the job's next run."""
     worker = new_worker()
     job = queue.enqueue("jobs.gated_with_subprocess")
-    wait_for_run(job)
+    horse = wait_for_run(job)
     sleeper = int(queue.connection.lrange("subprocesses", 0, 0)[0])
 
-    os.kill(worker.children()[0], signal.SIGKILL)
+    os.kill(horse if victim == "horse" else worker.children()[0], signal.SIGKILL)
 
     wait_until(lambda: is_gone(sleeper), what="the end of the subprocess")
     queue.connection.set("gate", 1)
@@ -289,3 +292,50 @@ def test_a_child_gives_its_job_back_when_its_parent_dies(
 
     wait_until(lambda: queue.job_ids == [job.id], what="the job in its queue")
     wait_until(lambda: is_gone(horse) and is_gone(worker.children()[0]), what="their end")
+
+
+def test_a_status_that_a_callback_has_saved_is_no_commit(
+    new_worker: NewWorker, queue: Queue
+) -> None:
+    """The job would stay without a result, outside the registries, and its dependent would wait."""
+    saves = Callback("jobs.saves_and_dies")
+    good = queue.enqueue("jobs.flaky", 0, on_success=saves)
+    dependent = queue.enqueue("jobs.add", 1, 2, depends_on=good)
+    bad = queue.enqueue("jobs.deadly", 1, on_success=Callback("jobs.fail"), on_failure=saves)
+
+    new_worker("--rq-attempts", "2")
+
+    assert "AbandonedJobError" in failure_of(bad)
+    assert result_of(dependent) == 3
+    assert result_of(good) == 2
+
+
+def test_an_id_that_is_enqueued_again_keeps_nothing_of_a_killed_run(
+    new_worker: NewWorker, queue: Queue
+) -> None:
+    """RQ would fail the finished job as abandoned, once the old entry has expired."""
+    new_worker()
+    horse = wait_for_run(queue.enqueue("jobs.gated", job_id="same"))
+    job = queue.enqueue("jobs.add", 1, 2, job_id="same")
+
+    os.kill(horse, signal.SIGKILL)
+
+    assert result_of(job) == 3
+    assert queue.started_job_registry.get_job_ids() == []
+
+
+def test_a_job_that_is_done_waits_while_redis_is_full(
+    new_worker: NewWorker, queue: Queue, rq_server: Server
+) -> None:
+    """It would count as a crash, and its work would be done again."""
+    worker = new_worker()
+    job = queue.enqueue("jobs.gated")
+    wait_for_run(job)
+
+    try:
+        queue.connection.pipeline().set("gate", 1).config_set("maxmemory", 1).execute()
+        worker.wait_for(f"(job {job.id})")
+    finally:
+        rq_server.config(maxmemory="0")
+
+    assert result_of(job) == 1

@@ -25,7 +25,7 @@ from rq.utils import now
 from rq.worker import BaseWorker, SpawnWorker, WorkerStatus
 
 from coordq import clock
-from coordq.engine.rq_redis import Pipeline, RedisError
+from coordq.engine.rq_redis import Pipeline, RedisError, is_outage
 from coordq.errors import CoordqError, InvalidOption
 from coordq.runtime.redis_outages import OutageLog
 from coordq.runtime.rq_worker import horse, outcomes
@@ -178,7 +178,7 @@ class ClaimingWorker(_RQWorker):
             self.connection.zrem(queue.started_job_registry.key, f"{args.job}:{claim.id}")
             return None
         except Exception as error:
-            self.claims.release(crashed=not isinstance(error, RedisError))
+            self.claims.release(crashed=not is_outage(error))
             raise RedisError(f"job {args.job} cannot be loaded: {error!r}") from error
         self.job_run = JobRun(job, claim)
         self.reorder_queues(reference_queue=queue)
@@ -212,7 +212,7 @@ class ClaimingWorker(_RQWorker):
                 super().execute_job(job, queue)
         except RedisError as error:
             _log.warning("job %s: RQ's records cannot be written: %s", job.id, error)
-            run.redis_failed = True
+            run.redis_failed = is_outage(error)  # a damaged key would hold up the queue for ever
         finally:
             self._end_run(run)
         if not self.claims.finish():
@@ -257,6 +257,8 @@ class ClaimingWorker(_RQWorker):
     def wait_for_horse(self) -> Any:
         """Wait until the horse has ended. A job whose task was cancelled counts as stopped."""
         ended = super().wait_for_horse()
+        if ended[0] and ended[1]:
+            horse.kill_subprocesses(ended[0])
         self._set_horse(0)
         if (run := self.job_run) is not None:
             run.exit_status = ended[1]
@@ -284,9 +286,9 @@ class ClaimingWorker(_RQWorker):
             run.outcome = outcome
         try:
             yield
-        except RedisError:
+        except RedisError as error:
             if run is not None:
-                run.redis_failed = True
+                run.redis_failed = is_outage(error)
             raise
 
     def prepare_job_execution(self, *args: Any, **kwargs: Any) -> None:
@@ -294,13 +296,22 @@ class ClaimingWorker(_RQWorker):
             super().prepare_job_execution(*args, **kwargs)
 
     def handle_execution_ended(self, job: Job, queue: Queue, heartbeat_ttl: int) -> None:
-        """Before callbacks run, wait for Redis and check the claim. Raises CommitRefused."""
-        if run := self._run_of(job):
-            if run.redis_failed:
-                raise CommitRefused
-            self.claims.check(self.connection)
-        with self._writing_records():
-            super().handle_execution_ended(job, queue, heartbeat_ttl)
+        """Before callbacks run, wait until Redis takes writes. Raises CommitRefused."""
+        run, outage = self._run_of(job), OutageLog(_log, where=f" (job {job.id})")
+        if run is not None and run.redis_failed:
+            raise CommitRefused
+        while True:
+            if run is not None:
+                self.claims.check(self.connection)
+            try:
+                super().handle_execution_ended(job, queue, heartbeat_ttl)
+            except RedisError as error:
+                if run is None or not is_outage(error):
+                    raise
+                outage.failed(error)
+                time.sleep(RETRY_S)
+            else:
+                return
 
     def handle_job_success(self, *args: Any, **kwargs: Any) -> None:
         with self._writing_records(outcomes.FINISHED):

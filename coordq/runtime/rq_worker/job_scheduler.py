@@ -111,14 +111,13 @@ def _enqueue(queue: Queue, job_id: bytes, transaction: Pipeline) -> None:
     try:
         job: Job = queue.job_class.fetch(job_id.decode(), queue.connection, queue.serializer)
         at_front = job.should_enqueue_at_front()
+        if job.get_status(refresh=False) == JobStatus.CANCELED:
+            return
+        if getattr(job, "has_rate_limit", False):  # since rq 3
+            queue._enqueue_rate_limited_job(job, pipeline=transaction, at_front=at_front)  # noqa: SLF001
+        else:
+            queue._enqueue_job(job, pipeline=transaction, at_front=at_front)  # noqa: SLF001
     except Exception as error:
         if is_outage(error):
             raise
         transaction.rpush(queue.key, job_id)  # the worker that takes it says what is wrong
-        return
-    if job.get_status(refresh=False) == JobStatus.CANCELED:
-        return
-    if getattr(job, "has_rate_limit", False):  # since rq 3
-        queue._enqueue_rate_limited_job(job, pipeline=transaction, at_front=at_front)  # noqa: SLF001
-    else:
-        queue._enqueue_job(job, pipeline=transaction, at_front=at_front)  # noqa: SLF001

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from rq import Queue
@@ -50,7 +51,11 @@ def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
         return _replace_unreadable(queue, claim, args, error)
     job.origin = queue.name
     if claim.version > FIRST_CLAIM:
-        _check_still_wanted(job, queue, args)
+        try:
+            _check_still_wanted(job, queue, args)
+        except JobNotWanted:
+            _remove_earlier_executions(job)
+            raise
         _record_earlier_run(job, queue, claim)
     return job
 
@@ -89,18 +94,30 @@ def _describe(error: Exception) -> str:
 def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
     """Raise JobNotWanted if RQ or its user has dealt with the job since it was taken."""
     status = job.get_status(refresh=False)
-    if status in {JobStatus.FINISHED, JobStatus.CANCELED}:
-        raise JobNotWanted(f"RQ has it as {status.value}")
     taken = str_to_date(args.enqueued_at.encode()) if args.enqueued_at else None
+    # "finished" alone proves nothing: a callback that saves its job stores that before the commit.
+    if status == JobStatus.CANCELED or (status == JobStatus.FINISHED and job.enqueued_at != taken):
+        raise JobNotWanted(f"RQ has it as {status.value}")
     is_newer = taken is not None and job.enqueued_at is not None and job.enqueued_at > taken
     if is_newer or status.value == "rate_limited" or job.id in queue.scheduled_job_registry:
         raise JobNotWanted("RQ has enqueued it again")
 
 
+def _remove_earlier_executions(job: Job) -> None:
+    """Or RQ would fail the job as abandoned when they expire, whatever has become of it since."""
+    since = job.enqueued_at if job.get_status(refresh=False) == JobStatus.STARTED else None
+    with suppress(ValueError), job.connection.pipeline() as transaction:  # one has just ended
+        for execution in job.get_executions():
+            if since is None or execution.created_at < since:
+                execution.delete(job, transaction)
+        transaction.execute()
+
+
 def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
     """Remove what an interrupted run has left, and note it among the job's results."""
     worker, is_spent = job.worker_name or "unknown", claim.crashes >= attempts_of(claim)
-    if is_spent and job.get_status(refresh=False) == JobStatus.FAILED:
+    is_failed = job.get_status(refresh=False) == JobStatus.FAILED
+    if is_spent and is_failed and job.id in queue.failed_job_registry:
         raise JobNotWanted("RQ has failed it as abandoned")
     started = queue.started_job_registry.key
     entries = [entry for entry, _ in queue.connection.zscan_iter(started, f"{job.id}:*", 1000)]
@@ -115,7 +132,6 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         job.set_status(JobStatus.STARTED, pipeline=transaction)
         if was_started and not is_spent:
             note = f"The run on worker {worker} was interrupted, and coordq starts the job again."
-            _log.warning("job %s runs again: its run on worker %s was interrupted", job.id, worker)
             ttl = job.failure_ttl or DEFAULT_FAILURE_TTL
             Result.create(job, Result.Type.RETRIED, ttl, None, note, worker, transaction)
         transaction.execute()
@@ -123,6 +139,8 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         times = pluralize(claim.crashes, "time")
         message = f"Its worker died {times} while running it, which is the limit (--rq-attempts)."
         job.perform = _raising(AbandonedJobError(message))  # type: ignore[method-assign]
+    elif was_started:
+        _log.warning("job %s runs again: its run on worker %s was interrupted", job.id, worker)
 
 
 def enqueue_missed_dependents(queue: Queue, job_id: str) -> None:

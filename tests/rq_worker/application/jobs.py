@@ -142,3 +142,10 @@ class DiesBeforeStart(rq.Worker):
         if self.connection.incr("deaths") == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         return super().prepare_execution(job)
+
+
+def saves_and_dies(job: Job, connection: Any, *_: Any) -> None:
+    """A callback that stores the status which RQ has not committed yet, and is killed, once."""
+    job.save()
+    if connection.incr(f"deaths:{job.id}") == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
