@@ -84,7 +84,10 @@ class TextFormatter(logging.Formatter):
             more = f" and {len(task['task_ids']) - 1} more" if "task_ids" in task else ""
             source += f"task {task['task_id']}{more} ({task['task_name']}): "
         message = record.getMessage().rstrip("\n")
+        # RQ writes the traceback of a failed job into the message
+        message, heading, frames = message.partition("\nTraceback (most recent call last):\n")
         parts = [printable(f"{moment} {self._process}{source}{message}", keep="\t")]
+        parts += [printable(heading[1:] + frames, keep="\n\t")] if heading else []
         parts += (printable(one, keep="\n\t") for one in _stacks(self, record).values())
         return "\n".join(continued_lines("\n".join(parts)))
 

@@ -76,7 +76,7 @@ def test_jobs_that_wait_elsewhere_say_for_what(shell: Shell, queue: Queue) -> No
     child = queue.enqueue("jobs.pid", depends_on=later)
 
     assert "due in" in shell.line("why", later.id)
-    assert "No scheduler leads" in shell.line("why", later.id)
+    assert "No scheduler runs" in shell.line("why", later.id)
     assert f"{later.id} (scheduled)" in shell.line("why", child.id)
     later.cancel()
     assert "was canceled in RQ" in shell.line("why", later.id)
@@ -103,7 +103,7 @@ def test_a_job_runs_is_stopped_and_runs_again(
 
     assert "It is running on" in shell.line("why", job.id)
     wait_until(lambda: "has 1 coordq worker" in shell.line("why", behind.id), what="a heartbeat")
-    wait_until(lambda: "A scheduler leads" in shell.line("why", later.id), what="a scheduler")
+    wait_until(lambda: "A scheduler runs" in shell.line("why", later.id), what="a scheduler")
     assert "cancellation requested" in shell.line("cancel", job.id)
     wait_for_end(client, task_id(job))
     assert (
@@ -245,7 +245,7 @@ def test_rq_is_mentioned_only_where_it_is(
     limited = {"COORDQ_URL": rq_server.url.replace("://", "://own:pw@")}
 
     assert "is not a task id" in without.stderr
-    assert "no job of RQ" in shell("show", "nope").stderr
+    assert "no RQ job" in shell("show", "nope").stderr
     assert "is not a task id" in shell("why", job.id, **limited).stderr
     assert shell("list", "--json", **limited).stdout == "[]\n"
     assert shell("top", **limited).exit_code == 0

@@ -339,3 +339,20 @@ def test_a_job_that_is_done_waits_while_redis_is_full(
         rq_server.config(maxmemory="0")
 
     assert result_of(job) == 1
+
+
+def test_a_burst_runs_the_job_of_the_last_worker_that_died(
+    new_worker: NewWorker, queue: Queue
+) -> None:
+    """The way back after a kill. With no worker alive, an expired lease comes back late."""
+    worker = new_worker(*FAST_LEASE)
+    job = queue.enqueue("jobs.gated")
+    wait_for_run(job)
+    worker.signal_all(signal.SIGKILL)
+    killed = time.monotonic()
+    queue.connection.set("gate", 1)
+    wait_until(lambda: time.monotonic() > killed + 3, what="the end of the lease")
+
+    assert new_worker(*FAST_LEASE, "--burst").wait() == 0
+
+    assert job.return_value(refresh=True) == 2

@@ -12,7 +12,7 @@ from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.client.operations.queues import read_stats
 from coordq.client.operations.tasks import get_task
 from coordq.client.rq_views import jobs
-from coordq.client.rq_views.jobs import RQJob, ask
+from coordq.client.rq_views.jobs import RQJob, try_command
 from coordq.clock import redis_now_ms
 from coordq.durations import format_duration
 from coordq.engine import keys, rq_keys
@@ -38,7 +38,7 @@ _FIXED: Final = {
 
 
 def explain_task_or_job(namespace: str, shards: int, kind: str, given: str) -> Operation[str]:
-    """Explains a task, a flow, or a job of RQ. kind: as in `has_rq`. Raises TaskNotFound."""
+    """Explains a task, a flow, or an RQ job. kind: as in `has_rq`. Raises TaskNotFound."""
     if not isinstance(given, str) or not (yield from jobs.has_rq(kind)):
         return (yield from explain_task(namespace, shards, given))
     with suppress(TaskNotFound):
@@ -104,8 +104,8 @@ def _explain_open_task(namespace: str, shards: int, job: RQJob, task: Task) -> O
 
 def _explain_queued(namespace: str, shards: int, job: RQJob) -> Operation[str]:
     key = rq_keys.queue(job.queue)
-    position = yield from ask("LPOS", key, job.id, "MAXLEN", POSITION_MAX)
-    length = (yield from ask("LLEN", key)) or 0
+    position = yield from try_command("LPOS", key, job.id, "MAXLEN", POSITION_MAX)
+    length = (yield from try_command("LLEN", key)) or 0
     if position is None and length <= POSITION_MAX:
         return (
             f"RQ has it as queued, but it is not in queue {job.queue!r}: a worker has just taken "
@@ -119,8 +119,10 @@ def _explain_queued(namespace: str, shards: int, job: RQJob) -> Operation[str]:
     if ours:
         return f"{start} It waits its turn: the queue has {pluralize(ours, 'coordq worker')}."
     beats = []
-    for worker in (yield from ask("SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX)) or ():
-        beat = yield from ask("HGET", worker.decode(errors="replace"), "last_heartbeat")
+    for worker in (
+        yield from try_command("SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX)
+    ) or ():
+        beat = yield from try_command("HGET", worker.decode(errors="replace"), "last_heartbeat")
         beats += [jobs.read_time(beat)] if beat else []
     if not beats:
         return f"{start} No worker serves that queue: start `{_worker_command(job)}`."
@@ -131,7 +133,7 @@ def _explain_queued(namespace: str, shards: int, job: RQJob) -> Operation[str]:
 
 
 def _suspension() -> Operation[str]:
-    suspended = yield from ask("EXISTS", rq_keys.suspended())
+    suspended = yield from try_command("EXISTS", rq_keys.suspended())
     return "RQ is suspended: no job starts until `rq resume`." if suspended else ""
 
 
@@ -147,16 +149,16 @@ def _our_workers(namespace: str, shards: int, job: RQJob) -> Operation[tuple[str
 
 
 def _explain_scheduled(job: RQJob) -> Operation[str]:
-    score = yield from ask("ZSCORE", rq_keys.scheduled(job.queue), job.id)
+    score = yield from try_command("ZSCORE", rq_keys.scheduled(job.queue), job.id)
     if score is None:
         return "RQ has it as scheduled, but with no time. If this lasts, enqueue it again."
     left_ms = int(min(max(float(score) * 1000, 0), TIME_MAX_MS)) - redis_now_ms()
-    when = f"in {format_duration(left_ms)}" if left_ms > 0 else f"since {format_duration(-left_ms)}"
-    start = f"It is scheduled{' to run again' if job.started_ms else ''}, and due {when}."
-    if (yield from ask("EXISTS", rq_keys.scheduler_lock(job.queue))):
-        return f"{start} A scheduler leads for queue {job.queue!r}, and enqueues it."
+    when = f"in {format_duration(left_ms)}" if left_ms > 0 else f"{format_duration(-left_ms)} ago"
+    start = f"It is scheduled{' to run again' if job.started_ms else ''}, due {when}."
+    if (yield from try_command("EXISTS", rq_keys.scheduler_lock(job.queue))):
+        return f"{start} A scheduler runs for queue {job.queue!r}, and will enqueue it."
     return (
-        f"{start} No scheduler leads for queue {job.queue!r}, so nothing enqueues it: start "
+        f"{start} No scheduler runs for queue {job.queue!r}, so nothing enqueues it: start "
         f"`{_worker_command(job)}`."
     )
 
@@ -164,7 +166,9 @@ def _explain_scheduled(job: RQJob) -> Operation[str]:
 def _explain_deferred(job: RQJob) -> Operation[str]:
     waiting: dict[str, str] = {}
     for job_id in job.depends_on[:READ_MAX]:
-        status = (yield from ask("HGET", rq_keys.job(job_id), "status")) or b"expired or deleted"
+        status = (
+            yield from try_command("HGET", rq_keys.job(job_id), "status")
+        ) or b"expired or deleted"
         if status != b"finished":
             waiting[job_id] = status[:30].decode(errors="replace")
     if not waiting:
@@ -183,7 +187,7 @@ def _explain_started(job: RQJob, task: Task | None) -> Operation[str]:
     abandoned = "RQ fails or retries it as abandoned when a worker next cleans the registries"
     if task:
         return f"RQ has it as started, but its task {task.id} has {_ended(task)}: {abandoned}."
-    if not (yield from ask("EXISTS", rq_keys.worker(job.worker))):
+    if not (yield from try_command("EXISTS", rq_keys.worker(job.worker))):
         return f"It was started on RQ's worker {job.worker}, which is gone: {abandoned}."
     return (
         f"It was started {_age(job.started_ms)} ago on RQ's worker {job.worker}. It has no lease: "

@@ -72,7 +72,7 @@ def queue_of_tasks(rq_queue: str) -> str:
     return task_queue(rq_queue, settings.rq_key_prefix())
 
 
-def ask(*words: str | int) -> Operation[Any]:
+def try_command(*words: str | int) -> Operation[Any]:
     """Runs a command on RQ's keys. Returns None if a key has another type, or is not allowed."""
     encoded = tuple(str(word).encode(errors="replace") for word in words[1:])
     try:
@@ -83,22 +83,24 @@ def ask(*words: str | int) -> Operation[Any]:
 
 def has_rq(kind: str) -> Operation[bool]:
     """Whether RQ's queues are there. kind: that of the Redis URL; a Cluster is not asked."""
-    return not (yield from is_cluster(kind)) and bool((yield from ask("SCARD", rq_keys.queues())))
+    return not (yield from is_cluster(kind)) and bool(
+        (yield from try_command("SCARD", rq_keys.queues()))
+    )
 
 
 def is_cluster(kind: str) -> Operation[bool]:
     """Whether RQ's keys may be on another node: a plain URL can lead to a Cluster too."""
     if kind in {"cluster", "fake"}:
         return kind == "cluster"
-    return b"cluster_enabled:1" in ((yield from ask("INFO", "cluster")) or b"")
+    return b"cluster_enabled:1" in ((yield from try_command("INFO", "cluster")) or b"")
 
 
 def read_job(job_id: str) -> Operation[RQJob | None]:
     """Reads a job; None if there is none."""
     key = rq_keys.job(job_id)
-    size = yield from ask("HSTRLEN", key, "data")
+    size = yield from try_command("HSTRLEN", key, "data")
     names = (*_FIELDS, "data") if size and size <= DATA_MAX else _FIELDS
-    values = yield from ask("HMGET", key, *names)
+    values = yield from try_command("HMGET", key, *names)
     if not any(values or ()):
         return None
     raw = {name: value or b"" for name, value in zip(names, values, strict=True)}
@@ -133,12 +135,13 @@ def find_job(job_id: str) -> Operation[RQJob]:
     job = yield from read_job(job_id)
     if job is None:
         raise TaskNotFound(
-            f"There is no task and no job of RQ with the id {job_id!r:.200}: it never existed, "
-            "or has expired. RQ keeps a finished job for 500 seconds by default (result_ttl).",
+            f"There is no task and no RQ job with the id {job_id!r:.200}: it never existed, has "
+            "expired, or got a new id from `coordq rq move`. RQ keeps a finished job for 500 "
+            "seconds by default (result_ttl).",
             id=job_id,
         )
     if job.status == "failed":
-        entries = yield from ask("XREVRANGE", rq_keys.results(job_id), "+", "-", "COUNT", 1)
+        entries = yield from try_command("XREVRANGE", rq_keys.results(job_id), "+", "-", "COUNT", 1)
         with suppress(*READ_ERRORS):
             flat = entries[0][1]
             packed = b64decode(dict(zip(flat[::2], flat[1::2], strict=True))[b"exc_string"])

@@ -10,7 +10,7 @@ from coordq.client import arguments
 from coordq.client.operations import tasks
 from coordq.client.operations.operation import PAGE, Operation
 from coordq.client.rq_views import jobs
-from coordq.client.rq_views.jobs import RQJob, ask, queue_of_tasks
+from coordq.client.rq_views.jobs import RQJob, queue_of_tasks, try_command
 from coordq.clock import redis_now_ms
 from coordq.engine import rq_keys
 from coordq.work import queries
@@ -72,7 +72,7 @@ def _waiting_jobs(state: TaskState, queue: str, name: str, limit: int) -> Operat
     found: list[Task] = []
     offset = 0
     while len(found) < limit:
-        ids = yield from ask(command, key(queue), offset, offset + PAGE - 1)
+        ids = yield from try_command(command, key(queue), offset, offset + PAGE - 1)
         for job_id in ids or ():
             job = yield from jobs.read_job(job_id.decode(errors="replace"))
             if job and _has_name(row := _as_task(job, queue, state), name):
@@ -128,11 +128,13 @@ def add_backlog(kind: str, stats: NamespaceStats) -> Operation[NamespaceStats]:
     queues = {queue.name: queue for queue in stats.queues}
     for rq_queue in (yield from _queue_names(kind)):
         name, key = queue_of_tasks(rq_queue), rq_keys.queue(rq_queue)
-        ready = (yield from ask("LLEN", key)) or 0
-        scheduled = (yield from ask("ZCARD", rq_keys.scheduled(rq_queue))) or 0
+        ready = (yield from try_command("LLEN", key)) or 0
+        scheduled = (yield from try_command("ZCARD", rq_keys.scheduled(rq_queue))) or 0
         oldest_ms = -1
-        if ready and (first := (yield from ask("LINDEX", key, 0))):
-            at = yield from ask("HGET", rq_keys.job(first.decode(errors="replace")), "enqueued_at")
+        if ready and (first := (yield from try_command("LINDEX", key, 0))):
+            at = yield from try_command(
+                "HGET", rq_keys.job(first.decode(errors="replace")), "enqueued_at"
+            )
             oldest_ms = max(0, redis_now_ms() - since) if (since := jobs.read_time(at)) else -1
         backlog = replace(read_queue(name, [], oldest_ms), ready=ready, scheduled=scheduled)
         queues[name] = merge_queues([queues[name], backlog]) if name in queues else backlog
@@ -144,7 +146,7 @@ def _queue_names(kind: str) -> Operation[list[str]]:
     cursor = 0
     is_cluster = yield from jobs.is_cluster(kind)
     while not is_cluster:
-        page = yield from ask("SSCAN", rq_keys.queues(), cursor, "COUNT", PAGE)
+        page = yield from try_command("SSCAN", rq_keys.queues(), cursor, "COUNT", PAGE)
         cursor, members = (int(page[0]), page[1]) if page else (0, ())
         names |= {one.decode(errors="replace").removeprefix(rq_keys.queue("")) for one in members}
         if not cursor:

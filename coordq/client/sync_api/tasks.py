@@ -249,7 +249,7 @@ class TasksAPI(APIBase):
         return self._run(tasks.get_task(task_id))
 
     def why(self, task_id: str) -> str:
-        """Explains in a sentence why a task, a flow or a job of RQ is not running.
+        """Explains in a sentence why a task, a flow or an RQ job is not running.
 
         Raises TaskNotFound.
         """

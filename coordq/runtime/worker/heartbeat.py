@@ -74,6 +74,8 @@ class Heartbeat:
         """How often the worker has joined the fleet: once more each time it was declared dead."""
         self.lost = 0
         """How many claims were taken from it."""
+        self.has_expired_leases = False
+        """Whether the last full beat on shard 0, which holds RQ's jobs, found an expired lease."""
         self._sent_info: dict[int, bytes] = {}
         """By shard, like the next four: the info that Redis has."""
         self._status: dict[int, dict[str, Any]] = {}
@@ -217,6 +219,8 @@ class Heartbeat:
             self._worker, members, news, self._settings.lease_ms, may_join=joins
         )
         reply = await connection.run(heartbeat(shard, request))
+        if shard == 0:
+            self.has_expired_leases = reply.has_expired_leases
         if reply.known:
             self._sent_info[shard], self._joined_as[shard] = info, incarnation
             self._status[shard] = _status_in(facts)

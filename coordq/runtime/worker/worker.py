@@ -42,6 +42,7 @@ from coordq.runtime.worker.spawner_link import SpawnerLink
 from coordq.runtime.worker.stall_detector import StallDetector
 from coordq.runtime.worker.totals_reporter import TotalsReporter
 from coordq.settings import get as get_setting
+from coordq.wording import pluralize
 from coordq.work.events import add_event
 
 REDIS_TIMEOUT_S: Final = 1.0
@@ -72,9 +73,7 @@ class Worker:
         self._shutdown = Shutdown(
             drain_timeout_s=settings.drain_timeout_s, on_stage=self._enter_stage
         )
-        self._burst = Burst(
-            done=lambda: self._shutdown.advance(ShutdownStage.DRAINING, "nothing left to do")
-        )
+        self._burst = Burst(done=self._end_burst)
         self._health = HealthServer(self._health_status)
         self._example = ""
         self._files: reload.Snapshot = {}
@@ -162,9 +161,9 @@ class Worker:
         if settings.reload:
             self._loops.start(reload.watch(settings.targets, self._files, self._on_reload))
         _log.info(
-            "started: pid %d, %d children, Redis %s",
+            "started: pid %d, %s, Redis %s",
             os.getpid(),
-            settings.processes,
+            pluralize(settings.processes, "child process"),
             self._engine.address,
         )
 
@@ -204,6 +203,21 @@ class Worker:
             case ShutdownStage.KILLED:
                 self._child_pool.kill()
         self._on_change()
+
+    def _end_burst(self) -> None:
+        """Drain, unless RQ's jobs of a dead worker are about to become ready again.
+
+        If no other worker is alive, expired leases are taken back only one lease after the start.
+        """
+        settings = self._settings
+        is_new = clock.now_ms() - self._started_ms < 3 * settings.lease_ms
+        if settings.rq and is_new and self._heartbeat.has_expired_leases:
+            self._heartbeat.beat_now()
+            asyncio.get_running_loop().call_later(
+                settings.beat_s, lambda: self._burst.restart(self._child_pool.children)
+            )
+        else:
+            self._shutdown.advance(ShutdownStage.DRAINING, "nothing left to do")
 
     def _on_spawner_exit(self) -> None:
         self._shutdown.advance(ShutdownStage.DRAINING, "the spawner that started it has died")
@@ -256,11 +270,11 @@ class Worker:
         tasks = [task for agent in child.agents for task in agent["tasks"]]
         names = ", ".join(agent["name"] for agent in child.agents)
         _log.info(
-            "child %d (pid %d) serves: %s (%d tasks) from %s",
+            "child %d (pid %d) serves: %s (%s) from %s",
             child.index,
             child.pid,
             names,
-            len(tasks),
+            pluralize(len(tasks), "task"),
             ", ".join(child.queues),
         )
 

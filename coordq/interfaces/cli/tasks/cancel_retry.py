@@ -40,9 +40,9 @@ def cancel_command(cli: GlobalOptions, *, ids: tuple[str, ...], reason: str, yes
             with pointing_to_flow(client, task_id, "cancel"):
                 result = client.tasks.cancel(task_id, reason=reason)
         except TaskNotFound as error:
-            from coordq.interfaces.cli.tasks.rq_jobs import task_instead
+            from coordq.interfaces.cli.tasks.rq_jobs import find_task_of_job
 
-            running = task_instead(client, task_id, error, cancel=True)
+            running = find_task_of_job(client, task_id, error, cancel=True)
             result = client.tasks.cancel(running, reason=reason)
         if result.requested:
             text = f"running, cancellation requested from worker {result.worker}"
@@ -68,12 +68,12 @@ def retry_command(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
         try:
             state: str = client.tasks.retry(task_id).state.value
         except TaskNotFound as error:
-            from coordq.interfaces.cli.tasks.rq_jobs import task_instead
+            from coordq.interfaces.cli.tasks.rq_jobs import find_task_of_job
 
             if "flow" in error.facts:
                 state = client.flows.retry(task_id).state
             else:
-                ended = task_instead(client, task_id, error, cancel=False)
+                ended = find_task_of_job(client, task_id, error, cancel=False)
                 state = client.tasks.retry(ended).state.value
         return state, {"state": state, "worker": None}
 

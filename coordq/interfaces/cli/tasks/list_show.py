@@ -128,13 +128,13 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
     ID may also be that of one of RQ's jobs.
     """
     from coordq.client.rq_views.jobs import job_id_of
-    from coordq.interfaces.cli.tasks.rq_jobs import job_instead, show_job
+    from coordq.interfaces.cli.tasks.rq_jobs import find_rq_job, show_job
 
     try:
         with pointing_to_flow(cli.client, task_id, "show"):
             task = cli.client.tasks.get(task_id)
     except TaskNotFound as error:
-        show_job(cli, job_instead(cli.client, task_id, error))
+        show_job(cli, find_rq_job(cli.client, task_id, error))
         return
     reason = cli.client.tasks.why(task_id) if task.state in WAITING or job_id_of(task) else ""
     if cli.json:

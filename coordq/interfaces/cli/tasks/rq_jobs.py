@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from coordq.client.client import Client
 
 
-def job_instead(client: Client, given: str, error: TaskNotFound) -> jobs.RQJob:
+def find_rq_job(client: Client, given: str, error: TaskNotFound) -> jobs.RQJob:
     """The job with an id that no task has. Raises TaskNotFound: without RQ, `error`."""
     engine = client.engine
     if "flow" in error.facts or not run_operation(engine, jobs.has_rq(engine.address.kind)):
@@ -23,10 +23,10 @@ def job_instead(client: Client, given: str, error: TaskNotFound) -> jobs.RQJob:
     return run_operation(engine, jobs.find_job(given))
 
 
-def task_instead(client: Client, given: str, error: TaskNotFound, *, cancel: bool) -> str:
+def find_task_of_job(client: Client, given: str, error: TaskNotFound, *, cancel: bool) -> str:
     """The task to cancel, or else to retry, for an id that no task has. Raises also Conflict."""
     choose = explain.task_to_cancel if cancel else explain.task_to_retry
-    return run_operation(client.engine, choose(job_instead(client, given, error)))
+    return run_operation(client.engine, choose(find_rq_job(client, given, error)))
 
 
 def show_job(cli: GlobalOptions, job: jobs.RQJob) -> None:

@@ -19,7 +19,11 @@ if TYPE_CHECKING:
 NAMED_MAX: Final = 10
 """Jobs that are named for each reason."""
 
-rq_command = CLIGroup("rq", help="Turn the jobs of RQ's queues into tasks.")
+rq_command = CLIGroup(
+    "rq",
+    help="Turn the jobs of RQ's queues into tasks.\n\n"
+    "To run jobs as they are, in place of `rq worker`, use `coordq worker --rq QUEUES`.",
+)
 
 
 @rq_command.command("move")
@@ -31,7 +35,7 @@ def rq_move(cli: GlobalOptions, *, queue: str, to: str, dry_run: bool, serialize
     """Turn the queued and scheduled jobs of one of RQ's queues into tasks, for good.
 
     The function of each job is imported from this folder. Jobs that cannot become tasks stay in
-    RQ, and are named with the reason. --url is by default RQ_REDIS_URL, else
+    RQ, and are named with the reason. --url defaults to COORDQ_URL, RQ_REDIS_URL or
     redis://localhost:6379.
 
     It unpickles jobs, also with --dry-run, so whoever can write to Redis can run code here.
@@ -45,12 +49,14 @@ def rq_move(cli: GlobalOptions, *, queue: str, to: str, dry_run: bool, serialize
     cli.url = url_for_rq(cli)
     with redirect_stdout(StringIO()):  # what imported modules print is no part of the report
         report = move_queue(cli.client.engine, queue, to=to, serializer=serializer, dry_run=dry_run)
-    lines = ["Dry run: nothing was changed."] if dry_run else []
-    cli.print({**report.to_json(), "dry_run": dry_run}, *lines, *_lines(report, to))
+    cli.print({**report.to_json(), "dry_run": dry_run}, *_lines(report, to, dry_run=dry_run))
 
 
-def _lines(report: MoveReport, to: str) -> Iterator[str]:
-    yield f"Moved to {to}: {report.queued:,} queued, {report.scheduled:,} scheduled"
+def _lines(report: MoveReport, to: str, *, dry_run: bool) -> Iterator[str]:
+    if dry_run:
+        yield "Dry run: nothing was changed."
+    verb = "Would move" if dry_run else "Moved"
+    yield f"{verb} to {to}: {report.queued:,} queued, {report.scheduled:,} scheduled"
     yield from (f"  {name}: {count:,}" for name, count in report.tasks.items())
     yield (
         f"Staying in RQ: {len(report.staying):,} queued or scheduled, "

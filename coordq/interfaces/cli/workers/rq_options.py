@@ -29,9 +29,10 @@ rq_options = option_group(
     option(
         "--rq QUEUES",
         "Run the jobs of these RQ queues, such as high,default; the first is emptied first. "
-        "--url is then by default RQ_REDIS_URL, else redis://localhost:6379.",
+        "--url then defaults to COORDQ_URL, RQ_REDIS_URL or redis://localhost:6379, and "
+        "--drain-timeout to a day. The scheduler is always on.",
     ),
-    option("--rq-fair", "Take from RQ's queues in turn.", is_flag=True),
+    option("--rq-fair", "Take from RQ's queues in turn (round robin).", is_flag=True),
     option("--rq-attempts N", "Start a job at most N times if it is killed.", type=int, default=3),
     option("--rq-serializer PATH", "json, or a dotted path. Default: pickle.", default=""),
     option("--rq-preload MODULE", "Import it once, before the first job.", multiple=True),
@@ -39,7 +40,7 @@ rq_options = option_group(
     option("--rq-job-class PATH", "As in rq worker.", default=""),
     option("--rq-queue-class PATH", "As in rq worker.", default=""),
     option("--rq-worker-class PATH", "Such as rq.SimpleWorker, which does not fork.", default=""),
-    option("--rq-result-ttl SECONDS", "For jobs that name none.", type=int, default=500),
+    option("--rq-result-ttl SECONDS", "For jobs without a result_ttl.", type=int, default=500),
 )
 
 
