@@ -3,7 +3,7 @@
 
 It shows jobs a second, the time from enqueue to result, and what `kill -9` of workers does. All
 have the same number of processes and their defaults, and take turns. The exit code is 1 if coordq
-lost a job, or did fewer jobs a second than `rq worker`. It takes about five minutes.
+lost a job, or did fewer jobs a second than `rq worker`. It takes about six minutes.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ import signal
 import subprocess
 import sys
 import time
+from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
-from statistics import median, quantiles
+from statistics import harmonic_mean, median, quantiles
 
 import rq
 from redis import Redis
@@ -30,6 +31,8 @@ from benchmarks.redis_server import BenchmarkServer
 from coordq import clock
 
 RQ, POOL, COORDQ = KINDS = ("rq worker", "rq worker-pool", "coordq worker --rq")
+TURN_JOBS = 25
+"""For each process."""
 KILLS = 5
 RECOVERY_S = 30.0
 """A job that has not finished so long after the queue was empty counts as lost."""
@@ -85,17 +88,17 @@ def descendants(pid: int) -> list[int]:
 
 
 @contextmanager
-def working(
-    server: BenchmarkServer, kind: str, processes: int
-) -> Iterator[tuple[rq.Queue, RQFleet]]:
-    """An empty queue, and workers that wait for it."""
-    server.flush()
-    with ProcessGroup() as group, Redis.from_url(server.url) as connection:
+def working(kind: str, processes: int) -> Iterator[tuple[rq.Queue, RQFleet]]:
+    """An empty queue on a server of its own, and workers that have run a few jobs."""
+    with BenchmarkServer() as server, ProcessGroup() as group, Redis.from_url(server.url) as redis:
         group.write("rq_application.py", APPLICATION)
         group.env["PYTHONPATH"] = str(group.folder)
         fleet = RQFleet(group, server.url, kind, processes)
-        wait_until(lambda: rq.Worker.count(connection) == processes, "the workers")
-        yield rq.Queue(connection=connection), fleet
+        wait_until(lambda: rq.Worker.count(redis) == processes, "the workers")
+        queue = rq.Queue(connection=redis)
+        rate(queue, "empty", 10)
+        queue.connection.delete(queue.finished_job_registry.key)
+        yield queue, fleet
 
 
 def enqueue(queue: rq.Queue, function: str, jobs: int) -> list[Job]:
@@ -125,15 +128,23 @@ def round_trip_ms(queue: rq.Queue) -> float:
     return 1000 * (clock.monotonic() - began)
 
 
-def speed(queue: rq.Queue, jobs: int) -> Figures:
-    """The figures of one turn without faults."""
-    rate(queue, "empty", 10)
-    times = quantiles([round_trip_ms(queue) for _ in range(jobs // 3)], n=100, method="inclusive")
+def speed(processes: int, turns: int) -> dict[str, Figures]:
+    """The figures without faults. Turns are short, since a shared machine changes its speed."""
+    samples: dict[tuple[str, str], list[float]] = defaultdict(list)
+    with ExitStack() as stack:
+        queues = {kind: stack.enter_context(working(kind, processes))[0] for kind in KINDS}
+        for kind, queue in list(queues.items()) * turns:
+            samples[kind, "empty"].append(rate(queue, "empty", TURN_JOBS * processes))
+            samples[kind, "short"].append(rate(queue, "short", TURN_JOBS * processes))
+            samples[kind, "ms"] += [round_trip_ms(queue) for _ in range(10)]
     return {
-        "empty jobs /s": rate(queue, "empty", jobs),
-        "jobs of 10 ms /s": rate(queue, "short", jobs),
-        "enqueue to result, p50, ms": times[49],
-        "enqueue to result, p99, ms": times[98],
+        kind: {
+            "empty jobs /s": harmonic_mean(samples[kind, "empty"]),
+            "jobs of 10 ms /s": harmonic_mean(samples[kind, "short"]),
+            "enqueue to result, p50, ms": median(samples[kind, "ms"]),
+            "enqueue to result, p99, ms": quantiles(samples[kind, "ms"], n=100)[98],
+        }
+        for kind in KINDS
     }
 
 
@@ -159,18 +170,12 @@ def under_kills(queue: rq.Queue, fleet: RQFleet, jobs: int) -> Figures:
     }
 
 
-def measure(server: BenchmarkServer, *, processes: int, jobs: int, reps: int) -> dict[str, Figures]:
-    """The medians of all figures, by kind of worker."""
-    runs: dict[str, list[Figures]] = {kind: [] for kind in KINDS}
-    for kind in KINDS * reps:
-        print(f"{kind} ...", file=sys.stderr, flush=True)
-        with working(server, kind, processes) as (queue, _):
-            runs[kind].append(speed(queue, jobs // 5))
-    figures = {}
-    for kind, turns in runs.items():
+def measure(*, processes: int, jobs: int, turns: int) -> dict[str, Figures]:
+    """All figures, by kind of worker."""
+    figures = speed(processes, turns)
+    for kind in KINDS:
         print(f"{kind}, with kills ...", file=sys.stderr, flush=True)
-        figures[kind] = {name: median(turn[name] for turn in turns) for name in turns[0]}
-        with working(server, kind, processes) as (queue, fleet):
+        with working(kind, processes) as (queue, fleet):
             figures[kind] |= under_kills(queue, fleet, jobs)
     return figures
 
@@ -186,13 +191,13 @@ def main() -> int:
     """Measures and prints; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--processes", type=int, default=2, help="of each kind; default: 2")
-    parser.add_argument("--jobs", type=int, default=2000, help="with kills; a fifth without")
-    parser.add_argument("--reps", type=int, default=3, help="turns without kills; default: 3")
+    parser.add_argument("--jobs", type=int, default=2000, help="with kills; default: 2000")
+    parser.add_argument("--turns", type=int, default=20, help="without kills; default: 20")
     options = parser.parse_args()
     end_on_signals()
     with BenchmarkServer() as server:
         facts = report.describe_machine(server.version) | {"rq": VERSION} | vars(options)
-        figures = measure(server, **vars(options))
+    figures = measure(**vars(options))
     ours = figures[COORDQ]
     rows = [(name, *(shown(figures[kind][name]) for kind in KINDS)) for name in ours]
     print(*(f"{name}: {value}" for name, value in facts.items()), "", sep="\n")

@@ -51,13 +51,29 @@ def _unusable(shown: str) -> InvalidSetting:
     )
 
 
-def open_rq_redis(engine: Engine) -> Redis:
+class ForkReadyPool(redis.ConnectionPool):
+    """Builds one connection ahead, without connecting: in a fork that would copy 100 pages."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._spare: Any = super().make_connection()
+
+    def make_connection(self) -> Any:
+        """A new connection. The first one of a fork is the spare."""
+        if self._spare is None or self._spare.pid == os.getpid():
+            return super().make_connection()
+        spare, self._spare = self._spare, None
+        spare.pid = os.getpid()
+        return spare
+
+
+def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -> Redis:
     """A client for RQ's code, on the engine's server. Raises InvalidSetting on a Cluster."""
     address = engine.address
     check_rq_address(address)
     endpoint = engine.locate(0)
     options = connection_options(
-        endpoint.kind, dict(endpoint.options), name="", reply_timeout_s=REPLY_TIMEOUT_S
+        endpoint.kind, dict(endpoint.options), name="", reply_timeout_s=reply_timeout_s
     )
     # Each job connects anew, and redis-py would look up its own version on disk each time.
     if "driver_info" in signature(redis.connection.AbstractConnection).parameters:
@@ -66,7 +82,7 @@ def open_rq_redis(engine: Engine) -> Redis:
         options |= {"lib_name": None, "lib_version": None}
     if address.kind != "sentinel":
         kind = CONNECTION_CLASSES[endpoint.kind]
-        return Redis.from_pool(redis.ConnectionPool(connection_class=kind, **options))
+        return Redis.from_pool(ForkReadyPool(connection_class=kind, **options))
     del options["host"], options["port"]
     sentinel = Sentinel(list(address.hosts), sentinel_kwargs={"socket_timeout": CONNECT_TIMEOUT_S})
     client: Redis = sentinel.master_for(address.service, ssl=endpoint.kind == "ssl", **options)

@@ -313,6 +313,10 @@ class Engine:
         """Drop all connections without closing them, because they belong to the parent process."""
         self._idle = {}
 
+    def ignore_forks(self) -> None:
+        """Promise that no fork uses this engine. Then forks spend no time on its connections."""
+        _engines.discard(self)
+
     def close(self) -> None:
         """Close all connections. Closing twice is fine."""
         if self._closed:

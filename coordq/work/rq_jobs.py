@@ -89,7 +89,8 @@ def attempts_of(claim: Claim) -> int:
 
 def is_held(claim: Claim, record: bytes | None) -> bool:
     """Whether the record of its task shows that a claim is still held."""
-    return re.match(rb"r\d+ %d " % claim.fence, record or b"") is not None
+    state, _, rest = (record or b"").partition(b" ")
+    return state.startswith(b"r") and rest.startswith(b"%d " % claim.fence)
 
 
 def read_job_args(args: bytes) -> RQJobArgs:

@@ -23,7 +23,13 @@ from rq.worker import DequeueStrategy
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.engine.rq_redis import RedisError, check_no_cluster, check_same_database, open_rq_redis
+from coordq.engine.rq_redis import (
+    Pipeline,
+    RedisError,
+    check_no_cluster,
+    check_same_database,
+    open_rq_redis,
+)
 from coordq.engine.sync_engine import Engine, open_engine
 from coordq.errors import CoordqError
 from coordq.runtime.executor.containment.process_exit import exit_now, force_exit_later
@@ -39,7 +45,8 @@ from coordq.runtime.worker.shared_claim_table import CounterField
 from coordq.settings import rq_url
 from coordq.work.rq_jobs import TASK_NAME
 
-TICK_S: Final = 0.1
+RQ_REPLY_TIMEOUT_S: Final = 415.0
+"""As in `rq worker`: a job may use its connection for blocking commands."""
 SCHEDULER_S: Final = 0.5
 REDIS_TIMEOUT_S: Final = 3.0
 """After so long without Redis the main thread looks whether it has been told to end."""
@@ -57,6 +64,7 @@ class ChildWorker(ClaimingWorker):
     """What RQ's worker does differently under a parent."""
 
     child: RQChildMain
+    _heartbeat_due = 0.0
 
     def _install_signal_handlers(self) -> None:
         signal.signal(signal.SIGTERM, lambda *_: self.child.on_term())
@@ -71,6 +79,14 @@ class ChildWorker(ClaimingWorker):
         except Exception as error:  # noqa: BLE001 - or no later command would be read
             _log.warning("a command for RQ's worker is ignored: %r", error)
 
+    def heartbeat(self, timeout: int | None = None, pipeline: Pipeline | None = None) -> None:
+        """Leaves out the heartbeats that RQ sends after each job, but for one a second."""
+        if timeout is None and pipeline is None:
+            if clock.monotonic() < self._heartbeat_due:
+                return
+            self._heartbeat_due = clock.monotonic() + 1
+        super().heartbeat(timeout, pipeline)
+
     def unsubscribe(self) -> None:
         """Leaves that to the exit: RQ's way may wait a minute for redis-py's thread."""
 
@@ -78,7 +94,12 @@ class ChildWorker(ClaimingWorker):
         self.child.on_idle()
 
     def execute_job(self, job: Job, queue: Queue) -> None:
+        """Run a job, and log its start and success here: a horse pays for each page it touches."""
+        _log.info("%s: %s (%s)", queue.name, job.description, job.id)
+        began, succeeded = clock.monotonic(), self.claims.succeeded
         super().execute_job(job, queue)
+        if self.claims.succeeded > succeeded:
+            _log.info("%s: Job OK (%s) in %.3f s", queue.name, job.id, clock.monotonic() - began)
         self.child.on_job_end()
 
     @property
@@ -99,6 +120,7 @@ class RQChildMain:
         settings, rq = start.settings, start.settings.rq
         assert rq is not None
         self._start, self._settings, self._rq = start, settings, rq
+        engine.ignore_forks()
         self._claims = JobClaims(
             engine,
             start.claim_table,
@@ -106,7 +128,8 @@ class RQChildMain:
             lease_ms=settings.lease_ms,
             attempts=rq.attempts,
         )
-        connection, name = open_rq_redis(engine), start.name.replace("/", "-")
+        connection = open_rq_redis(engine, reply_timeout_s=RQ_REPLY_TIMEOUT_S)
+        name = start.name.replace("/", "-")
         check_no_cluster(connection, shown=engine.address.shown)
         if other_url := rq_url():
             check_same_database(connection, other_url, shown=engine.address.shown)
@@ -138,8 +161,9 @@ class RQChildMain:
         scheduling = BackgroundTasks.start_thread(self._schedule)
         gc.freeze()  # a collection in a horse would copy every page of this process
         fair = DequeueStrategy.ROUND_ROBIN if self._rq.fair else DequeueStrategy.DEFAULT
+        level = self._settings.log_level.replace("info", "warning")  # see ChildWorker.execute_job
         try:
-            self._worker.work(logging_level=self._settings.log_level, dequeue_strategy=fair)
+            self._worker.work(logging_level=level, dequeue_strategy=fair)
         except RedisError as error:
             _log.warning("RQ's record of this worker cannot be written: %s", error)
         self._ended.set()
@@ -212,7 +236,7 @@ class RQChildMain:
         poll = select.poll()
         poll.register(self._start.socket, select.POLLIN)
         while not self._ended.is_set():
-            if poll.poll(TICK_S * 1000):
+            if poll.poll(self._settings.tick_s * 1000):
                 message = _receive(self._start.socket)
                 if message is None:
                     _log.warning("the parent process has died: giving the job back")

@@ -229,12 +229,11 @@ class ClaimingWorker(_RQWorker):
         self.job_run = self._stopped_job_id = self.execution = None
         self._horse_pid = 0
 
-    def prepare_execution(self, job: Job) -> Any:
-        """Enter the run in the started registry, in place of the entry that the claim made."""
-        execution = super().prepare_execution(job)
-        if run := self._run_of(job):
-            self.connection.zrem(job.started_job_registry.key, f"{job.id}:{run.claim.id}")
-        return execution
+    def set_state(self, state: str, pipeline: Pipeline | None = None) -> None:
+        """RQ enters a run in the started registry with "busy". That replaces the claim's entry."""
+        super().set_state(state, pipeline)
+        if state == WorkerStatus.BUSY and pipeline is not None and (run := self.job_run):
+            pipeline.zrem(run.job.started_job_registry.key, f"{run.job.id}:{run.claim.id}")
 
     def fork_work_horse(self, job: Job, queue: Queue) -> None:
         """Fork, and tell the parent which process group to kill if this process dies."""

@@ -75,10 +75,16 @@ class JobClaims:
         self._lease_ms = lease_ms
         self._attempts = attempts
         self._blocking = BlockingCommands(engine)
+        self._queue_keys: dict[str, RQQueueKeys] = {}
         self._foreign: tuple[str, ...] = ()
         self._times = TimeAccounting()
         self._counters = AgentCounterTable([(AGENT_NAME, [TASK_NAME])])
         self._claimed_at = 0.0
+
+    @property
+    def succeeded(self) -> int:
+        """How many of its jobs have finished."""
+        return self._counters[TASK_NAME].succeeded
 
     def unconfirmed_s(self) -> float:
         """For how many seconds the parent has had no answer from Redis."""
@@ -111,8 +117,11 @@ class JobClaims:
         return found
 
     def _keys_of(self, queue: Queue) -> RQQueueKeys:
-        spec = rq_jobs.task_spec(task_queue_of(queue), attempts=self._attempts)
-        return RQQueueKeys(spec, queue.name, queue.key, queue.started_job_registry.key)
+        if queue.name not in self._queue_keys:
+            spec = rq_jobs.task_spec(task_queue_of(queue), attempts=self._attempts)
+            started = queue.started_job_registry.key
+            self._queue_keys[queue.name] = RQQueueKeys(spec, queue.name, queue.key, started)
+        return self._queue_keys[queue.name]
 
     def _log_problems(self, found: RQClaimResult) -> None:
         for job_id in found.dropped:
