@@ -333,7 +333,10 @@ def test_a_job_that_is_done_waits_while_redis_is_full(
     wait_for_run(job)
 
     try:
-        queue.connection.pipeline().set("gate", 1).config_set("maxmemory", 1).execute()
+        with queue.connection.pipeline() as transaction:
+            transaction.set("gate", 1)
+            transaction.config_set("maxmemory", 1)
+            transaction.execute()
         worker.wait_for(f"(job {job.id})")
     finally:
         rq_server.config(maxmemory="0")
