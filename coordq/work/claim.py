@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from coordq.work.handlers.wait_state import SavedState
 
 LEASE_MS: Final = 10_000
+FIRST_CLAIM_VERSION: Final = 2
+"""The version of a task that was ready when it was enqueued, and is claimed for the first time."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,8 @@ from coordq.runtime.worker.shared_claim_table import (
     Histogram,
     SharedClaimTable,
 )
-from coordq.work.claim import Claim
+from coordq.work.claim import FIRST_CLAIM_VERSION, Claim
 
-FRESH: Final = 2
-"""The version of a task that was ready when it was enqueued, and is claimed for the first time."""
 RUNS_MAX: Final = 1000
 """Up to so many runs between two writes are all counted in the histogram."""
 
@@ -73,7 +71,7 @@ class TimeAccounting:
         amount = len(claims)
         self._sampled = (self._sampled + 1) % amount
         claim = claims[self._sampled]
-        if claim.version == FRESH:
+        if claim.version == FIRST_CLAIM_VERSION:
             waited_us = max(0, granted_ms - created_ms(claim.id)) * 1000
             self._wait_counts[min(BUCKETS - 1, waited_us.bit_length())] += amount
 

@@ -47,7 +47,7 @@ from coordq.work.rq_jobs import TASK_NAME
 
 RQ_REPLY_TIMEOUT_S: Final = 415.0
 """As in `rq worker`: a job may use its connection for blocking commands."""
-SCHEDULER_S: Final = 0.5
+SCHEDULER_INTERVAL_S: Final = 0.5
 REDIS_TIMEOUT_S: Final = 3.0
 """After so long without Redis the main thread looks whether it has been told to end."""
 _KILL_TEXTS: Final = {
@@ -148,7 +148,7 @@ class RQChildMain:
         self._ended = threading.Event()
         self._stop_at = float("inf")
         """When a running job is interrupted for a shutdown."""
-        self._asked: tuple[str, str] = ("", "")
+        self._last_cancel: tuple[str, str] = ("", "")
         """The claim that the parent has cancelled last, and why."""
         self._round = self._checked_round = self._answered_round = 0
 
@@ -191,10 +191,10 @@ class RQChildMain:
         }
 
     def _schedule(self) -> None:
-        pause_s = SCHEDULER_S
+        pause_s = SCHEDULER_INTERVAL_S
         while not self._ended.wait(pause_s):
             try:
-                pause_s = 0 if self._scheduler.run_once() else SCHEDULER_S
+                pause_s = 0 if self._scheduler.run_once() else SCHEDULER_INTERVAL_S
             except Exception:  # noqa: BLE001 - raised by a job class of the user's
                 _log.exception("scheduled jobs could not be enqueued")
                 pause_s = self._settings.beat_s
@@ -249,7 +249,7 @@ class RQChildMain:
     def _handle(self, message: Message) -> None:
         match message.get("do"):
             case "cancel":
-                self._asked = (str(message.get("member")), str(message.get("reason")))
+                self._last_cancel = (str(message.get("member")), str(message.get("reason")))
             case "drain":
                 self._worker.drain()
             case "stop":
@@ -273,9 +273,9 @@ class RQChildMain:
             exit_now(1)
 
     def _reason_to_kill(self, run: JobRun) -> KillReason:
-        now, (member, asked) = clock.monotonic(), self._asked
+        now, (member, reason) = clock.monotonic(), self._last_cancel
         if member == run.claim.key:
-            return "lost" if asked == "lost" else "cancelled"
+            return "lost" if reason == "lost" else "cancelled"
         if self._claims.unconfirmed_s() > self._settings.lease_s - self._settings.beat_s:
             return "lost"
         if now >= self._stop_at:

@@ -31,7 +31,6 @@ from coordq.runtime.redis_outages import OutageLog
 from coordq.runtime.rq_worker import horse, outcomes
 from coordq.runtime.rq_worker.job_claims import RETRY_S, CommitRefused, JobClaims
 from coordq.runtime.rq_worker.recovery import (
-    FIRST_CLAIM,
     JobNotWanted,
     UnreadableJob,
     enqueue_missed_dependents,
@@ -39,7 +38,7 @@ from coordq.runtime.rq_worker.recovery import (
 )
 from coordq.runtime.worker.shared_claim_table import CounterField
 from coordq.stored_data import READ_ERRORS
-from coordq.work.claim import Claim
+from coordq.work.claim import FIRST_CLAIM_VERSION, Claim
 from coordq.work.rq_jobs import RQClaimResult, attempts_of, read_job_args
 
 if TYPE_CHECKING:
@@ -165,7 +164,8 @@ class ClaimingWorker(_RQWorker):
         except READ_ERRORS:
             self._end_without_job(UnreadableJob("The task names no job of this worker's queues."))
             return None
-        if claim.version > FIRST_CLAIM and self.claims.finish():  # it was committed before a crash
+        if claim.version > FIRST_CLAIM_VERSION and self.claims.finish():
+            # its outcome was committed before a crash
             enqueue_missed_dependents(queue, args.job)
             return None
         if queue.serializer is not self.serializer:  # in RQ that of the worker counts

@@ -176,7 +176,7 @@ class JobClaims:
     def finish(self, default: bytes = b"") -> bool:
         """End the task with its committed outcome, else with `default`; false without either."""
         assert self.held is not None
-        state = self._run_or_leave(rq_jobs.finish_job(self.held, default))
+        state = self._run_or_log(rq_jobs.finish_job(self.held, default))
         if state == b"open":
             return False
         if state == b"stale":
@@ -190,10 +190,10 @@ class JobClaims:
     def release(self, *, crashed: bool) -> None:
         """Give the task back, so that its job runs again."""
         assert self.held is not None
-        self._run_or_leave(release(0, [self.held.key], reason="crash" if crashed else "shutdown"))
+        self._run_or_log(release(0, [self.held.key], reason="crash" if crashed else "shutdown"))
         self._clear()
 
-    def _run_or_leave(self, call: Call[T]) -> T | None:
+    def _run_or_log(self, call: Call[T]) -> T | None:
         try:
             return self._engine.run(call)
         except CoordqError as error:

@@ -17,11 +17,9 @@ from rq.utils import current_timestamp, str_to_date
 
 from coordq.engine.rq_redis import RedisError, is_outage
 from coordq.wording import pluralize
-from coordq.work.claim import Claim
+from coordq.work.claim import FIRST_CLAIM_VERSION, Claim
 from coordq.work.rq_jobs import TASK_FIELD, RQJobArgs, attempts_of
 
-FIRST_CLAIM: Final = 2
-"""The version of a task that was claimed as it was made."""
 STARTED_S: Final = 90
 """How long an entry of the started registry lasts, as in lua/rq/claim.lua."""
 
@@ -50,7 +48,7 @@ def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
             raise
         return _replace_unreadable(queue, claim, args, error)
     job.origin = queue.name
-    if claim.version > FIRST_CLAIM:
+    if claim.version > FIRST_CLAIM_VERSION:
         try:
             _check_still_wanted(job, queue, args)
         except JobNotWanted:
