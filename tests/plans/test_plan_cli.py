@@ -93,6 +93,15 @@ def test_conflicts_name_both_sides(shell: Shell, plan: Plan) -> None:
     assert "blocked (bob)" in shell("plan", "conflicts", "p").stdout
 
 
+def test_a_conflict_with_a_removal_says_so(shell: Shell, plan: Plan) -> None:
+    plan.go_offline()
+    plan.remove("a")
+    shell.line("plan", "edit", "p", "a", "--status", "done", "--me", "ada")
+    plan.go_online()
+
+    assert "removed (bob)\tdone (ada)" in shell("plan", "conflicts", "p").stdout
+
+
 def test_watch_prints_changes_until_its_limit_or_timeout(shell: Shell, plan: Plan) -> None:
     """Both are a normal end."""
     assert shell("plan", "watch", "p", "--timeout", "10ms").exit_code == 0

@@ -20,6 +20,12 @@ def plan(redis_url: str, namespace: str) -> Iterator[Plan]:
         yield client.plans.open("p", me="ada")
 
 
+def test_one_item_to_wait_for_needs_no_list(plan: Plan) -> None:
+    first = plan.add("a")
+
+    assert plan.add("b", after=first).after == plan.add("c", after="a").after == ["a"]
+
+
 def test_an_item_stands_for_its_id(plan: Plan) -> None:
     """What `add` and a loop over the plan give can be passed back to it."""
     first = plan.add("a")

@@ -110,7 +110,9 @@ def change_row(change: PlanChange) -> tuple[str, ...]:
 def conflict_rows(conflicts: Iterable[PlanConflict]) -> Iterable[Row]:
     """One row for each conflict."""
     for one in conflicts:
+        nothing = "removed" if one.kind in ("concurrent-write", "not-repeated") else ""
         sides = ((one.kept, one.kept_by), (one.lost, one.lost_by))
-        kept, lost = (f"{_text(value)} ({by})" if by else _text(value) for value, by in sides)
+        texts = ((nothing if value is None else _text(value), by) for value, by in sides)
+        kept, lost = (f"{text} ({by})" if by else text for text, by in texts)
         values = (one.kind, one.item, one.field, kept, lost, one.other)
         yield (format_time(one.at_ms), *map(_text, values))

@@ -209,6 +209,8 @@ def _stored_value(item: str, field: str, value: Any) -> Any:
         return value if seconds is None else seconds
     if field == "status" and value not in _STATUSES and str(value).lower() in _STATUSES:
         raise invalid(item, field, value, repr(str(value).lower()))
+    if field == "after" and isinstance(value, str | PlanItem):  # as in a flow
+        value = [value]
     if field in {"capabilities", "after"}:
         value = _texts(item, field, value)
     if field == "after" and item in value:
