@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import selectors
 from collections.abc import Collection
@@ -14,6 +15,7 @@ from redis import Redis, RedisError, WatchError
 from redis.client import Pipeline
 from redis.sentinel import Sentinel
 
+from coordq import clock
 from coordq.engine.call import Argument
 from coordq.engine.redis_errors import ConnectionLost
 from coordq.engine.redis_url import RedisURL, mask_password
@@ -24,6 +26,8 @@ from coordq.errors import CoordqError, InvalidSetting
 __all__ = ["Pipeline", "Redis", "RedisError", "WatchError"]
 
 BLOCK_S: Final = 30
+REUSE_WITHIN_S: Final = 5.0
+"""A firewall may drop an idle connection without a word, and a job would wait for it."""
 Command = tuple[Argument, ...]
 
 
@@ -52,19 +56,52 @@ def _unusable(shown: str) -> InvalidSetting:
 
 
 class ForkReadyPool(redis.ConnectionPool):
-    """Builds one connection ahead, without connecting: in a fork that would copy 100 pages."""
+    """Keeps one connection open for forks that run one after the other, so none has to connect.
+
+    A fork marks it in shared memory for as long as it has it out of the pool. One that ends then
+    may leave a reply unread, a subscription or a transaction, so the next gets a new connection.
+    """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._spare: Any = super().make_connection()
+        self._lent: Any = None
+        self._is_clean = mmap.mmap(-1, 1)
+        self._fresh_until = 0.0
+
+    def before_fork(self, *, reuse: bool) -> None:
+        """Open the connection anew, unless it may be reused, is clean and has not been idle."""
+        if isinstance(self._spare, redis.SSLConnection):
+            return  # the state of TLS is in the process
+        if not (reuse and self._is_clean[0] and clock.monotonic() < self._fresh_until):
+            self._spare.disconnect()
+            with suppress(RedisError):  # the fork tries again
+                self._spare.connect()
+        self._fresh_until = clock.monotonic() + REUSE_WITHIN_S
+        self._is_clean[0] = False
 
     def make_connection(self) -> Any:
         """A new connection. The first one of a fork is the spare."""
         if self._spare is None or self._spare.pid == os.getpid():
             return super().make_connection()
-        spare, self._spare = self._spare, None
-        spare.pid = os.getpid()
-        return spare
+        self._lent, self._spare = self._spare, None
+        self._lent.pid = os.getpid()
+        self._lent.register_connect_callback(self._on_reconnect)
+        return self._lent
+
+    def _on_reconnect(self, _connection: object) -> None:
+        self._lent, self._is_clean[0] = None, False
+
+    def get_connection(self, *args: Any, **options: Any) -> Any:
+        connection = super().get_connection(*args, **options)
+        if connection is self._lent:
+            self._is_clean[0] = False
+        return connection
+
+    def release(self, connection: Any) -> None:
+        if connection is self._lent and connection.pid == os.getpid():
+            self._is_clean[0] = True
+        super().release(connection)
 
 
 def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -> Redis:

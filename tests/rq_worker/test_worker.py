@@ -47,6 +47,20 @@ def test_queues_are_emptied_in_order_or_in_turn(
     assert connection.lrange("notes", 0, -1) == [letter.encode() for letter in order]
 
 
+def test_a_job_gets_the_connection_of_the_last_one_only_if_that_is_clean(
+    new_worker: NewWorker, queue: Queue
+) -> None:
+    states = ("", "subscribed", "unread", "closed", "failed", "", "", "")
+    jobs = [queue.enqueue("jobs.connection_id", leave) for leave in states]
+
+    assert new_worker("--burst", "-p", "1").wait() == 0
+
+    assert "ValueError" in failure_of(jobs.pop(4))
+    first, subscribed, unread, closed, *later = map(result_of, jobs)
+    assert len({subscribed, unread, closed, later[0]}) == 4
+    assert first == subscribed or len(set(later)) < 3  # one that was idle for seconds is replaced
+
+
 def test_a_busy_worker_leaves_jobs_in_rq(new_worker: NewWorker, queue: Queue) -> None:
     """So `rq info` counts them, `cancel` finds them, and any other worker can take them."""
     worker = new_worker()

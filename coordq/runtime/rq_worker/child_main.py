@@ -19,11 +19,12 @@ from typing import Any, Final
 from rq import Queue, Worker
 from rq.command import parse_payload
 from rq.job import Job
-from rq.worker import DequeueStrategy
+from rq.worker import DequeueStrategy, WorkerStatus
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.engine.rq_redis import (
+    ForkReadyPool,
     Pipeline,
     RedisError,
     check_no_cluster,
@@ -65,6 +66,8 @@ class ChildWorker(ClaimingWorker):
 
     child: RQChildMain
     _heartbeat_due = 0.0
+    _has_succeeded = False
+    """Whether the last job has. One that fails may have changed its connection, as with SELECT."""
 
     def _install_signal_handlers(self) -> None:
         signal.signal(signal.SIGTERM, lambda *_: self.child.on_term())
@@ -87,18 +90,32 @@ class ChildWorker(ClaimingWorker):
             self._heartbeat_due = clock.monotonic() + 1
         super().heartbeat(timeout, pipeline)
 
+    def set_state(self, state: str, pipeline: Pipeline | None = None) -> None:
+        """Leaves out RQ's "idle" after each job: the next claim that finds nothing reports it."""
+        if state != WorkerStatus.IDLE or self.job_run is None:
+            super().set_state(state, pipeline)
+
+    def fork_work_horse(self, job: Job, queue: Queue) -> None:
+        """Fork a horse that has a connection already."""
+        if isinstance(pool := self.connection.connection_pool, ForkReadyPool):
+            pool.before_fork(reuse=self._has_succeeded)
+        super().fork_work_horse(job, queue)
+
     def unsubscribe(self) -> None:
         """Leaves that to the exit: RQ's way may wait a minute for redis-py's thread."""
 
     def on_idle(self) -> None:
         self.child.on_idle()
 
-    def execute_job(self, job: Job, queue: Queue) -> None:
-        """Run a job, and log its start and success here: a horse pays for each page it touches."""
+    def log_start(self, job: Job, queue: Queue) -> None:
         _log.info("%s: %s (%s)", queue.name, job.description, job.id)
+
+    def execute_job(self, job: Job, queue: Queue) -> None:
+        """Run a job, and log its success here: a horse pays for each page that it touches."""
         began, succeeded = clock.monotonic(), self.claims.succeeded
         super().execute_job(job, queue)
-        if self.claims.succeeded > succeeded:
+        self._has_succeeded = self.claims.succeeded > succeeded
+        if self._has_succeeded:
             _log.info("%s: Job OK (%s) in %.3f s", queue.name, job.id, clock.monotonic() - began)
         self.child.on_job_end()
 
@@ -150,7 +167,11 @@ class RQChildMain:
         """When a running job is interrupted for a shutdown."""
         self._last_cancel: tuple[str, str] = ("", "")
         """The claim that the parent has cancelled last, and why."""
-        self._round = self._checked_round = self._answered_round = 0
+        self._asked_round = 0
+        """Burst: the parent's latest question whether this child is idle."""
+        self._checked_round = 0
+        """The latest question that came before the present claim began."""
+        self._answered_round = 0
 
     def run(self) -> int:
         """Run jobs until told to stop; returns the exit code."""
@@ -209,8 +230,8 @@ class RQChildMain:
             self.send(
                 {"event": "idle", "round": self._checked_round, "started": self._claims.started}
             )
-        if self._round != self._checked_round:
-            self._checked_round = self._round
+        if self._asked_round != self._checked_round:
+            self._checked_round = self._asked_round
             self._claims.wake()
 
     def on_job_end(self) -> None:
@@ -258,7 +279,7 @@ class RQChildMain:
             case "ping":
                 self.send({"event": "pong", "id": message["id"]})
             case "check":
-                self._round = int(message["round"])
+                self._asked_round = int(message["round"])
                 self._claims.wake()
 
     def _watch_job(self) -> None:

@@ -12,6 +12,7 @@ import math
 import os
 import random
 import signal
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -183,9 +184,13 @@ class ClaimingWorker(_RQWorker):
         self.job_run = JobRun(job, claim)
         self.reorder_queues(reference_queue=queue)
         job.redis_server_version = self.redis_server_version
+        self.log_start(job, queue)
+        return job, queue
+
+    def log_start(self, job: Job, queue: Queue) -> None:
+        """Log a claimed job, as RQ does."""
         shown = f"{job.description} ({job.id})" if self.log_job_description else job.id
         self.log.info("Worker %s: %s: %s", self.name, queue.name, shown)
-        return job, queue
 
     def _end_without_job(self, error: Exception, job_id: str = "?") -> None:
         _log.warning("job %s does not run: %s", job_id, error)
@@ -299,8 +304,9 @@ class ClaimingWorker(_RQWorker):
         run, outage = self._run_of(job), OutageLog(_log, where=f" (job {job.id})")
         if run is not None and run.redis_failed:
             raise CommitRefused
+        only_commits = sys.exception() is None and not job.success_callback  # a commit is fenced
         while True:
-            if run is not None:
+            if run is not None and not only_commits:
                 self.claims.check(self.connection)
             try:
                 super().handle_execution_ended(job, queue, heartbeat_ttl)

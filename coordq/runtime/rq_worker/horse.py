@@ -19,8 +19,9 @@ from coordq import clock
 SIGNAL_GRACE_S: Final = 2.0
 """How long after its timeout a job may take to notice RQ's signal."""
 _PR_SET_PDEATHSIG: Final = 1
+_SIGKILL: Final = ctypes.c_ulong(signal.SIGKILL)
 _DEADLINE: Final = struct.Struct("d")
-_libc: Final = ctypes.CDLL(None) if sys.platform == "linux" else None
+_prctl: Final = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
 _shared: Final = mmap.mmap(-1, _DEADLINE.size)
 """The deadline of the running job or callback; forks share it."""
 
@@ -59,8 +60,8 @@ def clear_deadline() -> None:
 
 def die_with_parent(parent_pid: int) -> None:
     """Have Linux kill this process when its parent dies, so that no job runs without a lease."""
-    if _libc is not None:
-        _libc.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    if _prctl is not None:
+        _prctl(_PR_SET_PDEATHSIG, _SIGKILL)
     if os.getppid() != parent_pid:
         os._exit(1)
 

@@ -11,6 +11,8 @@ from typing import Any
 import rq
 from rq.job import Job
 
+_open: list[object] = []
+
 
 def _job() -> Job:
     job = rq.get_current_job()
@@ -149,3 +151,20 @@ def saves_and_dies(job: Job, connection: Any, *_: Any) -> None:
     job.save()
     if connection.incr(f"deaths:{job.id}") == 1:
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+def connection_id(leave: str = "") -> int:
+    """The id of its connection. leave: the state in which it leaves that behind."""
+    connection = _job().connection
+    number = int(connection.client_id())
+    if leave == "subscribed":
+        _open.append(subscription := connection.pubsub())
+        subscription.subscribe("news")
+    elif leave == "unread":
+        taken = connection.connection_pool.get_connection()
+        taken.send_command("BLPOP", "nothing", 0)
+    elif leave == "closed":
+        connection.connection_pool.disconnect()
+    elif leave == "failed":
+        raise ValueError("no")
+    return number
