@@ -21,6 +21,8 @@ _INSTEAD_OF_CELERY: Final = {
     "purge": "queue purge",
     "revoke": "cancel",
 }
+_INSTEAD_IN_GROUP: Final = {("memory", "list"): "memory search"}
+"""For a command that other groups have, and this one has under a name that is not similar."""
 
 
 def option_group(*options: Callable[[Any], Any]) -> Callable[[Function], Function]:
@@ -111,6 +113,8 @@ class CLIGroup(click.Group):
             suggestion = did_you_mean(name, names) or "."
             if ctx.parent is None and name in _INSTEAD_OF_CELERY:
                 suggestion = f"; did you mean {_INSTEAD_OF_CELERY[name]!r}?"
+            elif meant := _INSTEAD_IN_GROUP.get((self.name or "", ALIASES.get(name, name))):
+                suggestion = f"; did you mean {meant!r}?"
             raise click.UsageError(f"There is no command {name!r}{suggestion}", ctx)
         return super().resolve_command(ctx, args)
 
