@@ -21,7 +21,7 @@ from coordq.errors import Conflict, MemoryFull, NotReplicated, RedisFull
 from coordq.state.memory import calls
 from coordq.state.memory.entry import new_entry
 from tests.proxy import LossyProxy
-from tests.replicas import SentinelGroup
+from tests.replicas import SentinelGroup, cut
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -195,6 +195,29 @@ def test_an_index_follows_a_redis_that_lost_writes(client: Client) -> None:
     memory.add("later")
 
     assert texts(memory.search()) == ["later", "old"]
+
+
+@pytest.mark.chaos
+@pytest.mark.usefixtures("server_binary")
+def test_a_failover_keeps_what_the_replica_had_and_doubles_nothing() -> None:
+    """An add that the replica lacks is lost, also from the index, and can be made again."""
+    facts = [f"fact {number}" for number in range(50)]
+    with SentinelGroup() as group, coordq.connect(group.url, redis_timeout=120) as client:
+        memory = client.memory
+        for fact in facts:
+            memory.add(fact)
+        assert memory.forget(memory.add("fact to forget").id)  # waits for the replica
+        cut(group.master)
+        memory.add("fact too late")
+        assert len(memory.search("fact", limit=100)) == len(facts) + 1
+
+        group.fail_over()
+
+        assert sorted(one.content for one in memory.search("fact", limit=100)) == sorted(facts)
+        again = [memory.add(fact) for fact in facts]
+        assert {(one.created, one.entry.count) for one in again} == {(False, 2)}
+        assert memory.add("fact too late").created
+        assert len(memory.search("fact", limit=100)) == memory.stats().warm == len(facts) + 1
 
 
 def test_forget_behind_sentinel_says_when_there_is_no_replica() -> None:
