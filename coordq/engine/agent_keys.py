@@ -78,6 +78,11 @@ def task_summary_times(root: str) -> str:
     return f"{root}task-summaries:times"
 
 
+def forgotten_outcomes(root: str) -> str:
+    """Forgotten past work: ZSET of the last 10,000 `<task id> <version>`; shard 0 only."""
+    return f"{root}task-summaries:forgotten"
+
+
 def recorder_settings(root: str) -> str:
     """The rules for events in memory, and the head start of better agents: HASH; shard 0 only."""
     return f"{root}recorder:settings"

@@ -11,7 +11,7 @@ ARGV[3]  after     the cursor as the caller has read it; "" if there was none
 ARGV[4]  upto      the position of the last of these events
 ARGV[5]  runs      lines of "<agent> <task> <ms> <outcomes>"
 ARGV[6]  summaries lines of "<agent> <task> <event> <ms> <JSON>"; each replaces an older one
-                   of the same agent, task and event
+                   of the same agent, task and event, unless recorder/forget has left a tombstone for it
 ARGV[7...]         entries: for each the 13 arguments of memory/add
 
 Returns  "ok" | "moved" the cursor is elsewhere | "full" the warm tier has no room; these two change nothing
@@ -23,6 +23,7 @@ local RUNS_KEPT, RECORDS_MAX, ENTRY_ARGS = 32, 2000, 13
 local cursors = KEYS[1] .. 'recorder:cursors'
 local records, times = KEYS[1] .. 'track-records', KEYS[1] .. 'track-records:times'
 local summaries, summary_times = KEYS[1] .. 'task-summaries', KEYS[1] .. 'task-summaries:times'
+local tombstones = KEYS[1] .. 'task-summaries:forgotten'
 local refused = stale_epoch_error(ARGV[1])
 if refused then return refused end
 if (redis.call('HGET', cursors, ARGV[2]) or '') ~= ARGV[3] then return 'moved' end
@@ -46,12 +47,18 @@ redis.call('HLEN', records)
 redis.call('ZCARD', times)
 redis.call('HLEN', summaries)
 redis.call('ZCARD', summary_times)
+redis.call('ZCARD', tombstones)
 
 -- Sets a field, and drops the oldest one beyond the limit.
 local function keep(hash, by_time, field, ms, text)
   redis.call('HSET', hash, field, ms .. ' ' .. text)
   redis.call('ZADD', by_time, ms, field)
   if redis.call('ZCARD', by_time) > RECORDS_MAX then redis.call('HDEL', hash, redis.call('ZPOPMIN', by_time)[1]) end
+end
+
+local function is_forgotten(summary)
+  local id, version = string.match(summary, '^%["(%w+)".* (%d+)%]$')
+  return id and redis.call('ZSCORE', tombstones, id .. ' ' .. version)
 end
 
 for _, args in ipairs(entries) do add_entry(args) end
@@ -61,7 +68,7 @@ for field, ms, outcomes in string.gmatch(ARGV[5], '(%S+ %S+) (%d+) ([sf]+)') do
 end
 for field, ms, text in string.gmatch(ARGV[6], '(%S+ %S+ %S+) (%d+) ([^\n]+)') do
   local before_ms = tonumber(redis.call('ZSCORE', summary_times, field) or 0) -- another shard may be ahead
-  if tonumber(ms) >= before_ms then keep(summaries, summary_times, field, ms, text) end
+  if tonumber(ms) >= before_ms and not is_forgotten(text) then keep(summaries, summary_times, field, ms, text) end
 end
 redis.call('HSET', cursors, ARGV[2], ARGV[4])
 return 'ok'

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -10,11 +11,14 @@ from click.testing import CliRunner
 import coordq
 from benchmarks.state import end_to_end
 from coordq import Client
+from coordq.engine import agent_keys
+from coordq.ids import new_id
 from coordq.interfaces.cli.root import cli
 from coordq.runtime.supervisor.plan_snapshotter import PlanSnapshotter
 from coordq.testing import InProcessWorker
 from tests.memory.at_work_support import claim, record_all, root, run, run_round
 from tests.memory.at_work_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
+from tests.servers import Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -62,6 +66,57 @@ def test_past_work_outlives_the_task_without_a_rule(client: Client) -> None:
         failed: ("bob", "Task deploy failed: Exception: the cache is full"),
     }
     assert client.memory.search("deploy") == []
+
+
+@pytest.mark.parametrize("source", ["record", "summary", "both", "rule"])
+def test_past_work_can_be_forgotten(client: Client, source: str) -> None:
+    """Neither the task's record nor a leader that was behind brings it back. Other work stays."""
+    if source == "rule":
+        client.memory.set_rule("failures")
+    ids = succeeded, _ = run(client, "bob", "deploy", "sf")
+    if source != "record":
+        record_all(client)
+    if source == "summary":
+        client.engine.execute(0, "DEL", *(f"{root(client)}t:{one}" for one in ids))
+    (found,) = client.memory.past_work("cache")
+
+    assert client.memory.forget(found.id)
+    record_all(client)
+
+    assert [one.id for one in client.memory.past_work()] == [succeeded]
+    assert not client.memory.forget(found.id)
+    summaries = client.engine.execute(0, "HVALS", agent_keys.task_summaries(root(client)))
+    assert b"cache" not in b"".join(summaries)
+
+
+def test_a_forgotten_task_that_ends_again_is_past_work_again(client: Client) -> None:
+    """An outcome is forgotten, and not the task."""
+    (task_id,) = run(client, "bob", "deploy", "f")
+    assert client.memory.forget(task_id)
+    client.tasks.retry(task_id)
+    claim(client, "bob").fail("the disk is full", retry=False)
+    record_all(client)
+
+    assert ["disk is full" in one.content for one in client.memory.past_work()] == [True]
+
+
+def test_a_full_redis_forgets_past_work(new_server: Callable[..., Server]) -> None:
+    """The tombstone is a write that Redis would refuse if it came first."""
+    server = new_server()
+    with coordq.connect(server.url) as client:
+        (task_id,) = run(client, "bob", "deploy", "f")
+        record_all(client)
+        server.config(maxmemory="1")
+        assert client.memory.forget(task_id)
+        server.config(maxmemory="0")
+
+        assert client.memory.past_work() == []
+
+
+def test_forget_of_an_unknown_task_finds_nothing(client: Client) -> None:
+    """Also if its id names a shard that the fleet does not have."""
+    assert not client.memory.forget(new_id())
+    assert not client.memory.forget(new_id(1000))
 
 
 def test_snapshots_outlive_their_plan(client: Client) -> None:

@@ -107,6 +107,7 @@ def test_a_lost_reply_has_no_second_effect(client: Client, proxy: LossyProxy, na
         ids = run(client, "ada", "deploy", "ff")
         record_all(lossy)
         lossy.engine.run(set_preference(1, 0, 500, {"ada": ""}))
+        assert lossy.memory.forget(ids[1])
 
     assert (proxy.dropped, client.memory.rules(), kept(client)) == (1, [rule], sorted(ids))
     assert client.memory.track_records()[0].outcomes == "ff"

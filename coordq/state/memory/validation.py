@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from coordq.errors import InvalidMemoryEntry, InvalidName, InvalidOption, InvalidTime
+from coordq.ids import is_id
 from coordq.names import check_name
 from coordq.number_validation import is_number
 from coordq.suggestions import did_you_mean
@@ -53,6 +54,11 @@ def check_id(entry_id: object) -> str:
             f"{entry_id!r:.60} is not the id of a memory entry: give its 32 hexadecimal digits."
         )
     return entry_id
+
+
+def check_forgettable_id(entry_id: object) -> str:
+    """Returns the id of an entry, or of a task as past work shows it. Raises InvalidName."""
+    return entry_id if isinstance(entry_id, str) and is_id(entry_id) else check_id(entry_id)
 
 
 def check_choice(option: str, value: object, choices: Sequence[str]) -> str:

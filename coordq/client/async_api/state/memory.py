@@ -16,7 +16,8 @@ from coordq.client.async_api.concurrency import per_loop, run_in_thread
 from coordq.client.async_api.state.memory_at_work import AsyncMemoryAtWork
 from coordq.client.async_api.state.memory_index import AsyncMemoryIndex
 from coordq.client.memory import operations
-from coordq.client.memory.cold_tier import ColdTier
+from coordq.client.memory.at_work import task_summaries
+from coordq.client.memory.cold_tier import STORE_ERRORS, ColdTier
 from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import LIMIT_MAX, MemorySearch
 from coordq.client.memory.tier_mover import TierMover
@@ -26,11 +27,13 @@ from coordq.engine.memory.rows import RowFilter
 from coordq.errors import (
     InvalidMemoryEntry,
     InvalidOption,
+    MemoryEntryNotFound,
     MemoryFull,
     NotReplicated,
     ReadOnly,
     RedisFull,
 )
+from coordq.ids import is_id
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.similarity.embedder import Embedding
@@ -38,6 +41,7 @@ from coordq.state.memory import calls, records, validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry, MemoryStats, new_entry
 from coordq.state.memory.records import ConsensusRecord, ExpertVote
 from coordq.state.memory.retention import TierExplanation
+from coordq.state.memory.rule import TASK_EVENT_TAG
 from coordq.state.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
 
 T = TypeVar("T")
@@ -158,19 +162,38 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def forget(self, entry_id: str, /) -> bool:
         """Removes an entry from all tiers, for all clients. Returns whether there was one.
 
+        It also takes the id of a task from `past_work`, which then no longer shows that outcome.
+        The task's own record stays.
+
         Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms, and
         behind Sentinel also if none is connected: the entry is gone, but a failover may undo that.
         """
         sentinel = self._engine.address.kind == "sentinel"
-        forgetting = operations.forget(validation.check_id(entry_id), needs_replica=sentinel)
+        forgetting = partial(operations.forget, entry_id, needs_replica=sentinel)
+        if is_id(validation.check_forgettable_id(entry_id)):
+            ended = await self._run(task_summaries.ended_version(entry_id))
+            return await self._run(forgetting(task_summaries.forget(entry_id, ended)))
+        await self._forget_outcome(entry_id)  # first: the wait for the replica then covers both
         try:
-            found, version = await self._run(forgetting)
+            found, version = await self._run(forgetting(calls.forget(entry_id)))
         except NotReplicated:
             await self._run(self._cold.forget(entry_id))
             raise
         if version:
             await self._run(self._cold.forget(entry_id))
         return found
+
+    async def _forget_outcome(self, entry_id: str) -> None:
+        """Else the summary of a task would take the place of a rule's entry in `past_work`."""
+        if not await self._run(operations.has_tag(self._namespace, entry_id, TASK_EVENT_TAG)):
+            return
+        try:
+            data = (await self.get(entry_id)).data
+        except (MemoryEntryNotFound, *STORE_ERRORS):  # forgetting works without the store
+            return
+        task_id, version = str(data.get("task_id")), data.get("version")
+        if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
+            await self._engine.run(task_summaries.forget(task_id, version))
 
     async def supersede(
         self,

@@ -14,15 +14,19 @@ from typing import Final
 from coordq.client.memory.at_work.task_entries import describe, ended_entry
 from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import agent_keys, keys
-from coordq.errors import UnrecognizedData
+from coordq.engine.call import Call
+from coordq.errors import TaskNotFound, UnrecognizedData
+from coordq.ids import new_id
 from coordq.json_fields import read_json
 from coordq.state.memory.entry import MemoryEntry
 from coordq.stored_data import check_shape, read_each, read_ms
 from coordq.work.events import Event
 from coordq.work.flow.builtin_names import RESERVED
+from coordq.work.queries import get_task
 from coordq.work.task import Task, read_task
 
 SCAN_PAGE: Final = 500
+OUTCOMES: Final = ("succeeded", "failed")
 
 
 def summarize(
@@ -32,7 +36,7 @@ def summarize(
     latest = {
         f"{agent or '-'} {event.name} {event.kind}": event
         for event, agent in events
-        if event.kind in {"succeeded", "failed"} and not event.name.startswith(RESERVED)
+        if event.kind in OUTCOMES and not event.name.startswith(RESERVED)
     }
     root = keys.root(namespace, shard)
     failed: dict[tuple[str, int], Task] = {}
@@ -59,6 +63,34 @@ def read_summaries(namespace: str) -> Operation[list[MemoryEntry]]:
         cursor, flat = yield RedisCommand(0, ("HSCAN", key, cursor or 0, "COUNT", SCAN_PAGE))
         stored.update(zip(flat[::2], flat[1::2], strict=True))
     return read_each("task summary", _read_summary, stored.items())
+
+
+def forget(task_id: str, version: int | None) -> Call[bool]:
+    """Removes the outcome of a task from past work. Returns whether it was there.
+
+    version: of the task at that outcome. None only removes the task's summaries.
+    """
+    return Call("recorder/forget", 0, (new_id(), task_id, "" if version is None else version), bool)
+
+
+def ended_version(task_id: str) -> Operation[int | None]:
+    """Returns the version of a task whose record says that it has succeeded or failed."""
+    try:
+        task: Task = (yield get_task(task_id)).task
+    except (TaskNotFound, UnrecognizedData):
+        return None
+    return task.version if task.state.value in OUTCOMES else None
+
+
+def without_forgotten(namespace: str, ended: list[MemoryEntry]) -> Operation[list[MemoryEntry]]:
+    """Leaves out the forgotten ones of entries that describe the records of tasks."""
+    key = agent_keys.forgotten_outcomes(keys.root(namespace, 0))
+    kept: list[MemoryEntry] = []
+    for page in chunks(ended):
+        outcomes = (f"{one.id} {one.data['version']}" for one in page)
+        times = yield RedisCommand(0, ("ZMSCORE", key, *outcomes))
+        kept += (one for one, forgotten in zip(page, times, strict=True) if forgotten is None)
+    return kept
 
 
 def _read_summary(field: bytes, value: bytes) -> MemoryEntry:

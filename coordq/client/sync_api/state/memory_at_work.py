@@ -82,10 +82,11 @@ class MemoryAtWork(APIBase):
         These are the events that rules have kept; each shard's last 200 succeeded and 200 failed
         tasks while their records exist; and the last success and failure of each agent at each task
         name, which the leader keeps like `track_records`. The last two have the task's id.
-        `data` has task_id, task, queue, event, agent and at_ms.
+        `data` has task_id, task, queue, event, agent and at_ms. `forget` takes the id of any result.
         """
         kept = self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
         ended = self._run(fleet_state.ended_tasks(self._shards, self._directory))
+        ended = self._run(task_summaries.without_forgotten(self._namespace, ended))
         summaries = self._run(task_summaries.read_summaries(self._namespace))
         return fleet_state.merge_past_work(text, kept, summaries + ended)[:limit]
 

@@ -18,7 +18,7 @@ from coordq.interfaces.cli.state.memory_at_work import at_work_commands, namespa
 from coordq.interfaces.views import memory as views
 from coordq.interfaces.views.table import print_json, print_text
 from coordq.json_fields import plain, read_json
-from coordq.state.memory.validation import TIERS, TYPES, check_id
+from coordq.state.memory.validation import TIERS, TYPES, check_forgettable_id
 
 if TYPE_CHECKING:
     from coordq.client.sync_api.state.memory import MemoryAPI
@@ -118,8 +118,11 @@ def memory_show(cli: GlobalOptions, *, entry_id: str) -> None:
 @memory_command.command("forget")
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 def memory_forget(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
-    """Remove entries from all tiers. Exits with 3 if one of them does not exist."""
-    checked = list(dict.fromkeys(map(check_id, ids)))
+    """Remove entries from all tiers. Exits with 3 if one of them does not exist.
+
+    An ID may also be that of a task, as `coordq memory past-work` lists it.
+    """
+    checked = list(dict.fromkeys(map(check_forgettable_id, ids)))
     forgotten = [one for one in checked if cli.client.memory.forget(one)]
     cli.print({"forgotten": forgotten}, *(f"forgot {one}" for one in forgotten))
     if missing := [one for one in checked if one not in forgotten]:
