@@ -80,6 +80,10 @@ def has_shape(value: Any, shape: Any) -> bool:
     shape: a type; `[shape]` for a list; `{name: shape}` for an object with at least these fields;
     `{str: shape}` for one with any names; a tuple of alternatives; None. `float` is any number.
     """
+    if shape is int or shape is float:
+        return type(value) in {int, shape} and abs(value) <= NUMBER_MAX
+    if type(value) is shape:  # the usual case, before the slower ones
+        return True
     if isinstance(shape, tuple):
         return any(has_shape(value, one) for one in shape)
     if isinstance(shape, list):
@@ -89,8 +93,6 @@ def has_shape(value: Any, shape: Any) -> bool:
             name in value and has_shape(value[name], inner)
             for name, inner in (dict.fromkeys(value, shape[str]) if str in shape else shape).items()
         )
-    if shape is int or shape is float:
-        return type(value) in {int, shape} and abs(value) <= NUMBER_MAX
     return value is None if shape is None else isinstance(value, shape)
 
 

@@ -61,7 +61,9 @@ class MemorySearch:
         """
         ranked = rank(self.text, self.by_words, self.by_meaning)
         ranked = [row for row in ranked if row.id not in self._checked]
-        for rows in chunks(ranked, min(self.limit + self._extra // 6, calls.PAGE)):
+        first = min(self.limit, calls.PAGE)  # mostly all are valid, and no others need decoding
+        later = chunks(ranked[first:], min(self.limit + self._extra // 6, calls.PAGE))
+        for rows in filter(None, (ranked[:first], *later)):
             entries = read_each("memory entry", _entry_of, ((row.id, row) for row in rows))
             missing = self.limit - len(self.found)
             try:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from coordq.client.operations.operation import Operation
 from coordq.clock import redis_now_ms
+from coordq.engine.memory.rows import MemoryRow
 from coordq.engine.memory.sqlite_store import SQLiteStore
 from coordq.state.memory import calls
 from coordq.state.memory.entry import StoredEntry
@@ -21,10 +23,17 @@ class WarmIndex:
         self._cursor = b""
         self._versions: dict[str, dict[str, int]] = {tier: {} for tier in TIERS}
         self._expires_ms: dict[str, int] = {}
+        self._next_expiry_ms = math.inf
+        """No entry expires before this, so that most searches need not look at each."""
 
     def stores_of(self, tiers: Sequence[str]) -> list[SQLiteStore]:
         """The stores of these tiers that are not empty."""
         return [self.stores[tier] for tier in tiers if self._versions[tier]]
+
+    def unembedded(self, embedder: str) -> list[MemoryRow]:
+        """Up to a page of the rows without a vector of this embedder."""
+        stores = self.stores_of(TIERS)
+        return [row for one in stores for row in one.unembedded(embedder, calls.PAGE)][: calls.PAGE]
 
     def catch_up(self) -> Operation[None]:
         """Reads all changes that were made before this call. It may be interrupted at any step.
@@ -37,8 +46,9 @@ class WarmIndex:
             ids += more
         if status == "lost":
             ids = yield from self._outdated_ids()
-        now_ms = redis_now_ms()
-        ids += [entry_id for entry_id, at_ms in self._expires_ms.items() if at_ms <= now_ms]
+        if (now_ms := redis_now_ms()) >= self._next_expiry_ms:
+            ids += [entry_id for entry_id, at_ms in self._expires_ms.items() if at_ms <= now_ms]
+            self._next_expiry_ms = min(self._expires_ms.values(), default=math.inf)
         if ids:
             self._cursor = b""
             yield from self._read(list(dict.fromkeys(ids)))
@@ -73,6 +83,7 @@ class WarmIndex:
         for stored in found:
             if stored.entry.expires_ms is not None:
                 self._expires_ms[stored.entry.id] = stored.entry.expires_ms
+                self._next_expiry_ms = min(self._next_expiry_ms, stored.entry.expires_ms)
 
     def close(self) -> None:
         """Frees the stores."""

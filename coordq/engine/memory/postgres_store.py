@@ -20,7 +20,7 @@ from psycopg.adapt import Dumper
 from psycopg.conninfo import conninfo_to_dict
 
 from coordq import clock
-from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, unpack_vector
+from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, by_cosine, unpack_vector
 from coordq.engine.memory.terms import indexed_terms, query_terms
 from coordq.errors import ColdStoreUnreachable, InvalidSetting
 
@@ -54,10 +54,14 @@ CREATE TABLE {s}.tombstones (id text PRIMARY KEY, version bigint NOT NULL);
 CREATE INDEX ON {s}.tombstones (version);
 CREATE TABLE {s}.store AS SELECT left(md5(gen_random_uuid()::text), 16) AS identity;
 """
-_SELECT: Final = """
-SELECT id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record,
-    embedder, (SELECT vector_send(embedding) FROM {s}.vectors v WHERE v.id = e.id)
-FROM {s}.entries e WHERE """
+_COLUMNS: Final = (
+    "id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
+)
+_WITHOUT_VECTOR: Final = f"SELECT {_COLUMNS}, ''::text, NULL::bytea FROM {{s}}.entries WHERE "
+_SELECT: Final = f"""
+SELECT {_COLUMNS},
+    embedder, (SELECT vector_send(embedding) FROM {{s}}.vectors v WHERE v.id = e.id)
+FROM {{s}}.entries e WHERE """
 _UPSERT: Final = """
 INSERT INTO {s}.entries VALUES
     (%s, %s, %s, %s, %s, %s, %s, %s, %s, to_tsvector('{s}.terms', %s), %s, %s)
@@ -87,9 +91,9 @@ class _PostgresConnection(psycopg.Connection[Any]):
     timeout_s = TIMEOUT_S
     schema = ""
 
-    def query(self, text: str, *values: object) -> list[Any]:
+    def query(self, text: str, *values: object, binary: bool = False) -> list[Any]:
         """The rows of a statement, in which `{s}` is the schema."""
-        cursor = self.execute(text.format(s=self.schema), values or None)
+        cursor = self.execute(text.format(s=self.schema), values or None, binary=binary)
         return cursor.fetchall() if cursor.description else []
 
     def repeat(self, text: str, values: Iterable[Any]) -> None:
@@ -153,7 +157,8 @@ class PostgresStore:
             return self._run(lambda db: _match(db, query_terms(text), where, limit))
         condition, values = _condition(where)
         newest = f"{condition} ORDER BY version DESC LIMIT %s"
-        return [(row, 0.0) for row in self._run(lambda db: _rows(db, newest, *values, limit))]
+        rows = self._run(lambda db: _rows(db, newest, *values, limit, select=_WITHOUT_VECTOR))
+        return [(row, 0.0) for row in rows]
 
     def nearest(
         self, vector: bytes, embedder: str, where: RowFilter, limit: int
@@ -161,9 +166,7 @@ class PostgresStore:
         query = unpack_vector(vector)
         if not query.any():
             return []
-        rows = self._run(lambda db: _nearest(db, vector, embedder, where, limit))
-        scored = [(row, float(unpack_vector(row.vector) @ query)) for row in rows]
-        return sorted(scored, key=lambda hit: (-hit[1], hit[0].id))
+        return by_cosine(self._run(lambda db: _nearest(db, vector, embedder, where, limit)), query)
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         other = "embedder < %s OR embedder > %s LIMIT %s"  # ranges use the index, <> would not
@@ -337,7 +340,8 @@ def _match(
         "ORDER BY 2 DESC, version DESC LIMIT %s",
         *(*terms, *terms, *values, limit),
     )
-    rows = {row.id: row for row in _rows(db, "id = ANY(%s)", [found[0] for found in scores])}
+    ids = [found[0] for found in scores]
+    rows = {row.id: row for row in _rows(db, "id = ANY(%s)", ids, select=_WITHOUT_VECTOR)}
     return [(rows[row_id], found) for row_id, found in scores]
 
 
@@ -360,9 +364,11 @@ def _nearest(
     return _rows(db, "id = ANY(%s)", [row_id for (row_id,) in found])
 
 
-def _rows(db: _PostgresConnection, condition: str, *values: object) -> list[MemoryRow]:
+def _rows(
+    db: _PostgresConnection, condition: str, *values: object, select: str = _SELECT
+) -> list[MemoryRow]:
     rows = []
-    for found in db.query(_SELECT + condition, *values):
+    for found in db.query(select + condition, *values, binary=True):  # as text, bytes double
         fields = list(found)
         fields[2], fields[10] = (fields[at].decode(errors="replace") for at in (2, 10))
         fields[6] = tuple(fields[6])

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import math
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -66,7 +67,10 @@ class MemoryStoreProtocol(Protocol):
         """Deletes rows up to these versions, and refuses those versions from now on."""
 
     def match(self, text: str, where: RowFilter, limit: int) -> list[tuple[MemoryRow, float]]:
-        """Rows with any word of a text, and their scores, best first; for "" the newest."""
+        """Rows with any word of a text, and their scores, best first; for "" the newest.
+
+        The rows come without their vectors.
+        """
 
     def nearest(
         self, vector: bytes, embedder: str, where: RowFilter, limit: int
@@ -87,6 +91,16 @@ class MemoryStoreProtocol(Protocol):
 
     def close(self) -> None:
         """Closes the connection; the next call opens a new one."""
+
+
+def by_cosine(rows: Collection[MemoryRow], query: Any) -> list[tuple[MemoryRow, float]]:
+    """Rows with their exact cosines to an unpacked vector, best first; not the damaged ones."""
+    import numpy as np
+
+    matrix = unpack_vector(b"".join(row.vector for row in rows)).reshape(len(rows), len(query))
+    scored = zip(rows, np.vecdot(matrix, query).tolist(), strict=True)
+    valid = [hit for hit in scored if math.isfinite(hit[1])]
+    return sorted(valid, key=lambda hit: (-hit[1], hit[0].id))
 
 
 def pack_vector(vector: Any) -> bytes:

@@ -7,7 +7,6 @@ Python cannot load extensions of SQLite.
 from __future__ import annotations
 
 import json
-import math
 import os
 import secrets
 import sqlite3
@@ -15,14 +14,15 @@ import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
+from operator import methodcaller
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakSet
 
 from coordq import clock
-from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, unpack_vector
+from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, by_cosine, unpack_vector
 from coordq.engine.memory.terms import indexed_terms, query_terms
-from coordq.engine.memory.vector_cache import BLOCK, VectorCache
+from coordq.engine.memory.vector_cache import BLOCK, Estimates, VectorCache
 from coordq.errors import ColdStoreUnreachable, InvalidSetting
 
 IN_MEMORY: Final = ":memory:"
@@ -56,9 +56,12 @@ CREATE TABLE IF NOT EXISTS store AS SELECT '{identity}' AS identity;
 PRAGMA user_version = 1;
 COMMIT;
 """
-_SELECT: Final = """
-SELECT n, id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record,
-    embedder, coalesce(vector, x'')
+_COLUMNS: Final = (
+    "n, id, version, text, type, scope, namespace, tags, importance, agreement, hidden, record"
+)
+_WITHOUT_VECTOR: Final = f"SELECT {_COLUMNS} FROM entries CROSS JOIN bodies USING (n) WHERE "
+_SELECT: Final = f"""
+SELECT {_COLUMNS}, embedder, coalesce(vector, x'')
 FROM entries CROSS JOIN bodies USING (n) LEFT JOIN vectors ON key = vector_key WHERE """
 _IN: Final = "IN (SELECT value FROM json_each(?))"
 _stores: Final[WeakSet[SQLiteStore]] = WeakSet()
@@ -126,8 +129,9 @@ class SQLiteStore:
         query = " OR ".join(f'"{term}"' for term in query_terms(text))
         with self._transaction() as db:
             if not text.strip():
-                newest = _rows(db, f"{condition} ORDER BY version DESC LIMIT ?", *values, limit)
-                return [(row, 0.0) for row in newest.values()]
+                newest = f"{condition} ORDER BY version DESC LIMIT ?"
+                rows = _rows(db, newest, *values, limit, select=_WITHOUT_VECTOR)
+                return [(row, 0.0) for row in rows.values()]
             if not query:
                 return []
             scores = db.execute(  # CROSS JOIN makes SQLite start from the words
@@ -135,7 +139,7 @@ class SQLiteStore:
                 f"WHERE words MATCH ? AND {condition} ORDER BY score DESC, version DESC LIMIT ?",
                 [query, *values, limit],
             ).fetchall()
-            rows = _rows(db, f"n {_IN}", json.dumps([n for n, _ in scores]))
+            rows = _rows(db, f"n {_IN}", json.dumps([n for n, _ in scores]), select=_WITHOUT_VECTOR)
         return [(rows[n], score) for n, score in scores if n in rows]
 
     def nearest(
@@ -144,22 +148,12 @@ class SQLiteStore:
         query = unpack_vector(vector)
         if not query.any():
             return []
-        condition, values = _condition(where)
-        passing = f"SELECT vector_key FROM entries WHERE {condition} AND "
-        wanted = limit + 10  # the cache only estimates
         with self._transaction() as db:
             cache = self._current_cache(db, embedder, len(vector))
-            best = cache.best(vector, 10 * wanted)
-            found = db.execute(f"{passing} vector_key {_IN}", [*values, json.dumps(best)])
-            allowed = {key for (key,) in found}
-            keys = [key for key in best if key in allowed][:wanted]
-            if len(keys) < wanted and len(best) < len(cache):  # few pass: filter first
-                among = [key for (key,) in db.execute(f"{passing} +vector_key > 0", values)]
-                keys = cache.best(vector, wanted, among)
+            wanted = limit + 10  # the cache only estimates
+            keys = _nearest_keys(db, cache.estimate(vector), where, wanted)
             rows = _rows(db, f"vector_key {_IN}", json.dumps(keys)).values()
-        scored = [(row, float(unpack_vector(row.vector) @ query)) for row in rows]
-        valid = [hit for hit in scored if math.isfinite(hit[1])]
-        return sorted(valid, key=lambda hit: (-hit[1], hit[0].id))[:limit]
+        return by_cosine(rows, query)[:limit]
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         with self._transaction() as db:  # two ranges use the index, != would not
@@ -252,7 +246,7 @@ def _connect(path: str) -> sqlite3.Connection:
     try:
         if is_new:
             Path(path).chmod(0o600)
-        db.text_factory = lambda stored: stored.decode(errors="replace")
+        db.text_factory = methodcaller("decode", "utf-8", "replace")  # quicker than a lambda
         db.execute("PRAGMA synchronous = FULL")  # Redis deletes its copy after the commit
         db.execute("PRAGMA temp_store = MEMORY")
         db.execute("PRAGMA cache_size = -32000")  # KiB
@@ -313,9 +307,27 @@ def _set_vector(db: sqlite3.Connection, row_id: str, embedder: str, vector: byte
         )
 
 
-def _rows(db: sqlite3.Connection, condition: str, *values: object) -> dict[int, MemoryRow]:
+def _nearest_keys(
+    db: sqlite3.Connection, estimates: Estimates, where: RowFilter, wanted: int
+) -> list[int]:
+    """The keys of the best vectors whose rows pass a filter. Mostly the first few all pass."""
+    condition, values = _condition(where)
+    passing = f"SELECT vector_key FROM entries WHERE {condition} AND "
+    for amount in (wanted + wanted // 4, 10 * wanted):
+        best = estimates.best(amount)
+        found = db.execute(f"{passing} vector_key {_IN}", [*values, json.dumps(best)])
+        allowed = {key for (key,) in found}
+        if len(allowed) >= wanted or len(best) < amount:
+            return [key for key in best if key in allowed][:wanted]
+    among = [key for (key,) in db.execute(f"{passing} +vector_key > 0", values)]
+    return estimates.among(among).best(wanted)
+
+
+def _rows(
+    db: sqlite3.Connection, condition: str, *values: object, select: str = _SELECT
+) -> dict[int, MemoryRow]:
     rows = {}
-    for n, *fields in db.execute(_SELECT + condition, values):
+    for n, *fields in db.execute(select + condition, values):
         fields[6] = tuple(str(fields[6]).split(_SEPARATOR)[1:-1])
         fields[9] = bool(fields[9])
         rows[n] = MemoryRow(*fields)

@@ -15,7 +15,11 @@ from coordq.similarity.tokenizer import STOP_WORDS
 INDEXED_MAX: Final = 150_000
 """Characters of different terms that are indexed for a row: a tsvector has at most 1 MB."""
 QUERY_TERMS_MAX: Final = 32
-_TERM: Final = re.compile(r"[^\W_]{1,100}")
+TERM_MAX: Final = 100
+"""Characters of a term. A longer word is several terms."""
+_TERM: Final = re.compile(rf"[^\W_]{{1,{TERM_MAX}}}")
+_ASCII_TERMS: Final = bytes(byte if chr(byte).isalnum() else 32 for byte in range(256)).lower()
+"""For `bytes.translate`: lower case, and a space for all but letters and digits."""
 _ACCENTS: Final = re.compile(r"[\u0300-\u036f]")
 _UNSPACED: Final = re.compile(r"[\u0e00-\u0e7f\u3040-\u30ff\u3400-\u9fff\uac00-\ud7af]+")
 """Thai, Japanese, Chinese and Korean are indexed as pairs of characters, as by Lucene."""
@@ -35,7 +39,11 @@ def query_terms(text: str) -> list[str]:
 
 
 def _split(text: str) -> list[str]:
-    if not text.isascii():
+    if text.isascii():  # quicker than the expression, and a search splits each candidate
+        terms = text.encode().translate(_ASCII_TERMS).decode().split()
+        if max(map(len, terms), default=0) <= TERM_MAX:
+            return terms
+    else:
         plain = _ACCENTS.sub("", unicodedata.normalize("NFKD", text))
         text = _UNSPACED.sub(_pairs, unicodedata.normalize("NFC", plain))
     return _TERM.findall(text.casefold())

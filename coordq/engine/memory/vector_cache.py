@@ -2,12 +2,38 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine.memory.rows import unpack_vector
 
-BLOCK: Final = 256
+BLOCK: Final = 128
 """Vectors that are compared at once; so many fit into the processor's cache."""
+
+
+@dataclass(frozen=True, slots=True)
+class Estimates:
+    """The keys of vectors and their estimated cosines with one question, as numpy arrays."""
+
+    keys: Any
+    cosines: Any
+
+    def among(self, keys: list[int]) -> Estimates:
+        """Only those of these keys."""
+        import numpy as np
+
+        allowed = np.isin(self.keys, keys)
+        return Estimates(self.keys[allowed], self.cosines[allowed])
+
+    def best(self, limit: int) -> list[int]:
+        """The keys of the most similar vectors, best first. It sorts only these."""
+        import numpy as np
+
+        distances = -self.cosines
+        chosen = np.arange(len(distances))
+        if limit < len(distances):
+            chosen = np.argpartition(distances, limit)[:limit]
+        return list(self.keys[chosen[np.argsort(distances[chosen])]].tolist())
 
 
 class VectorCache:
@@ -37,20 +63,17 @@ class VectorCache:
         self._blocks.append(block)
         self.last_key = keys[-1]
 
-    def best(self, vector: bytes, limit: int, among: list[int] | None = None) -> list[int]:
-        """The keys of the most similar vectors, best first."""
+    def estimate(self, vector: bytes) -> Estimates:
+        """Compares a packed vector with all."""
         import numpy as np
 
         if not self._blocks:
-            return []
+            return Estimates(np.empty(0, np.int64), np.empty(0, np.float32))
         query = unpack_vector(vector)
-        held = np.concatenate([block[0] for block in self._blocks])
-        allowed = None if among is None else np.isin(held, among)
-        found, scores, start = [], [], 0
-        for keys, numbers, scales in self._blocks:
-            rows = slice(None) if allowed is None else allowed[start : start + len(keys)]
-            start += len(keys)
-            found.append(keys[rows])
-            scores.append(np.vecdot(numbers[rows].astype(np.float32), query) * scales[rows])
-        order = np.argsort(-np.concatenate(scores))[:limit]
-        return list(np.concatenate(found)[order].tolist())
+        keys, blocks, scales = zip(*self._blocks, strict=True)
+        floats, products = np.empty((BLOCK, len(query)), np.float32), []
+        for numbers in blocks:
+            block = floats[: len(numbers)]
+            np.copyto(block, numbers)
+            products.append(np.vecdot(block, query))
+        return Estimates(np.concatenate(keys), np.concatenate(products) * np.concatenate(scales))

@@ -23,7 +23,7 @@ from coordq.client.memory.search import LIMIT_MAX, MemorySearch
 from coordq.client.memory.tier_mover import TierMover
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
-from coordq.engine.memory.rows import RowFilter
+from coordq.engine.memory.rows import MemoryRow, RowFilter
 from coordq.errors import (
     InvalidMemoryEntry,
     InvalidOption,
@@ -273,11 +273,17 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         if search.text.strip() and embedder.enabled and await run_in_thread(embedder.load):
             (search.vector,) = await run_in_thread(lambda: embedder.embed([search.text]))
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
-            with suppress(RedisFull, ReadOnly, MemoryFull):
-                await self._embed_some()
+        may_embed = bool(search.vector)
         while True:
             async with self._index.get().current() as index:
-                await run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
+                unembedded = index.unembedded(embedder.name) if may_embed else []
+                if not unembedded:
+                    await run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
+            may_embed = False
+            if unembedded:  # outside the lock, so that other searches do not wait for the model
+                with suppress(RedisFull, ReadOnly, MemoryFull):
+                    await self._embed_rows(unembedded)
+                continue
             if "cold" in search.tiers:
                 await self._run(self._cold.collect(search))
             if await self._run(search.confirm()):
@@ -300,17 +306,13 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         return len(done)
 
     async def _embed_some(self) -> set[str]:
-        name = self._embedder.name
         async with self._index.get().current() as index:
-            rows = [
-                row for one in index.stores_of(TIERS) for row in one.unembedded(name, calls.PAGE)
-            ]
-        if not rows:
-            return set()
-        vectors = await run_in_thread(
-            lambda: self._embedder.embed_rows(rows[: calls.PAGE], EMBED_S)
-        )
-        await self._with_room(calls.set_vectors(name, vectors))
+            rows = index.unembedded(self._embedder.name)
+        return await self._embed_rows(rows) if rows else set()
+
+    async def _embed_rows(self, rows: Sequence[MemoryRow]) -> set[str]:
+        vectors = await run_in_thread(lambda: self._embedder.embed_rows(rows, EMBED_S))
+        await self._with_room(calls.set_vectors(self._embedder.name, vectors))
         return set(vectors)
 
     async def trace(

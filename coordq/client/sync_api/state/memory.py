@@ -24,7 +24,7 @@ from coordq.client.sync_api.concurrency import per_loop, run_in_thread
 from coordq.client.sync_api.state.memory_at_work import MemoryAtWork
 from coordq.client.sync_api.state.memory_index import MemoryIndex
 from coordq.engine.call import Call
-from coordq.engine.memory.rows import RowFilter
+from coordq.engine.memory.rows import MemoryRow, RowFilter
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
     InvalidMemoryEntry,
@@ -275,11 +275,17 @@ class MemoryAPI(MemoryAtWork):
         if search.text.strip() and embedder.enabled and run_in_thread(embedder.load):
             (search.vector,) = run_in_thread(lambda: embedder.embed([search.text]))
             search.embedder, search.min_similarity = embedder.name, embedder.threshold
-            with suppress(RedisFull, ReadOnly, MemoryFull):
-                self._embed_some()
+        may_embed = bool(search.vector)
         while True:
             with self._index.get().current() as index:
-                run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
+                unembedded = index.unembedded(embedder.name) if may_embed else []
+                if not unembedded:
+                    run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
+            may_embed = False
+            if unembedded:  # outside the lock, so that other searches do not wait for the model
+                with suppress(RedisFull, ReadOnly, MemoryFull):
+                    self._embed_rows(unembedded)
+                continue
             if "cold" in search.tiers:
                 self._run(self._cold.collect(search))
             if self._run(search.confirm()):
@@ -302,15 +308,13 @@ class MemoryAPI(MemoryAtWork):
         return len(done)
 
     def _embed_some(self) -> set[str]:
-        name = self._embedder.name
         with self._index.get().current() as index:
-            rows = [
-                row for one in index.stores_of(TIERS) for row in one.unembedded(name, calls.PAGE)
-            ]
-        if not rows:
-            return set()
-        vectors = run_in_thread(lambda: self._embedder.embed_rows(rows[: calls.PAGE], EMBED_S))
-        self._with_room(calls.set_vectors(name, vectors))
+            rows = index.unembedded(self._embedder.name)
+        return self._embed_rows(rows) if rows else set()
+
+    def _embed_rows(self, rows: Sequence[MemoryRow]) -> set[str]:
+        vectors = run_in_thread(lambda: self._embedder.embed_rows(rows, EMBED_S))
+        self._with_room(calls.set_vectors(self._embedder.name, vectors))
         return set(vectors)
 
     def trace(

@@ -82,7 +82,7 @@ class MemoryAtWork(APIBase):
         These are the events that rules have kept; each shard's last 200 succeeded and 200 failed
         tasks while their records exist; and the last success and failure of each agent at each task
         name, which the leader keeps like `track_records`. The last two have the task's id.
-        `data` has task_id, task, queue, event, agent and at_ms. `forget` takes the id of any result.
+        `data` has task_id, task, queue, event, agent and at_ms. `forget` takes any result's id.
         """
         kept = self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
         ended = self._run(fleet_state.ended_tasks(self._shards, self._directory))
