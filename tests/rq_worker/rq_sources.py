@@ -15,13 +15,13 @@ from tests.servers import dying_with_parent
 
 ROOT = Path(__file__).parents[2]
 FULL = bool(os.environ.get("FULL_SUITES"))
-MISSING = "RQ's source packages are not installed: run scripts/install-rq"
+MISSING = "RQ's source packages or tools are not installed: run scripts/install-rq"
 
 
 def installed(name: str) -> Path:
     """A folder of .venv/rq. Without it the test is skipped, or fails with REQUIRE_RQ."""
     prefix = ROOT / ".venv" / "rq"
-    if not (prefix / "installed").exists():
+    if not (prefix / "installed").exists() or not (prefix / name).exists():
         end = pytest.fail if os.environ.get("REQUIRE_RQ") else pytest.skip
         end(MISSING)
     return prefix / name

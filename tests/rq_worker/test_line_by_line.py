@@ -10,6 +10,7 @@ import ast
 import os
 import re
 import shlex
+import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -20,13 +21,14 @@ import pytest
 import rq
 
 import coordq
+from tests.rq_worker.rq_sources import ROOT, installed, python_path
 from tests.runtime.process_tree import ProcessTree
-from tests.servers import Server
+from tests.servers import Server, dying_with_parent
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
 
-PAGES = Path(__file__).parents[2] / "coordq" / "runtime" / "rq_worker"
+PAGES = ROOT / "coordq" / "runtime" / "rq_worker"
 COMMON = """
 import time
 from contextlib import suppress
@@ -52,7 +54,7 @@ client = coordq.connect()
 """,
 }
 MODULES = {"rq": "rq.cli", "celery": "celery", "coordq": "coordq"}
-COLUMNS = [("RQ", "rq"), ("RQ", "coordq"), ("CELERY", "celery"), ("CELERY", "coordq")]
+COLUMNS = [("RQ", "rq"), ("RQ", "coordq"), ("CELERY", "coordq")]
 
 
 class Cell(NamedTuple):
@@ -138,14 +140,8 @@ def open_column(page: str, library: str, folder: Path, url: str) -> Iterator[Col
         column.names.clear()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("page", "library"), COLUMNS)
-def test_each_row_gives_the_value_that_it_names(
-    page: str, library: str, server_binary: Path, tmp_path: Path
-) -> None:
-    """People copy these lines, and rely on both sides doing the same."""
-    pytest.importorskip(library, reason="see FROM_CELERY.md")
-    with Server(server_binary) as server, open_column(page, library, tmp_path, server.url) as side:
+def check_column(page: str, library: str, folder: Path, url: str) -> None:
+    with open_column(page, library, folder, url) as side:
         for claim, lines in cells(page, library):
             if library == "rq" and "(rq 3)" in claim and not hasattr(rq, "RateLimit"):
                 continue
@@ -155,3 +151,28 @@ def test_each_row_gives_the_value_that_it_names(
                 side.run(line)
             if value:
                 side.wait_for(lines[-1], ast.literal_eval(value[1]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("page", "library"), COLUMNS)
+def test_each_row_gives_the_value_that_it_names(
+    page: str, library: str, server_binary: Path, tmp_path: Path
+) -> None:
+    """People copy these lines, and rely on both sides doing the same."""
+    with Server(server_binary) as server:
+        check_column(page, library, tmp_path, server.url)
+
+
+@pytest.mark.slow
+def test_each_row_of_celery_gives_the_value_that_it_names(
+    server_binary: Path, tmp_path: Path
+) -> None:
+    """In a process of its own, since Celery needs an older python-dateutil than this one has."""
+    env = os.environ | {"PYTHONPATH": python_path(installed("celery"), ROOT)}
+    with Server(server_binary) as server:
+        command = dying_with_parent(sys.executable, __file__, str(tmp_path), server.url)
+        subprocess.run(command, env=env, check=True)
+
+
+if __name__ == "__main__":
+    check_column("CELERY", "celery", Path(sys.argv[1]), sys.argv[2])
