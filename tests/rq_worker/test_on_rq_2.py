@@ -13,7 +13,12 @@ from tests.rq_worker.rq_sources import FULL, ROOT, installed, python_path, run_p
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 HERE = Path(__file__).parent
-CHOOSE_THEIR_MAJOR = {Path(__file__).name, "test_suite_of_rq_2.py", "test_suite_of_rq_3.py"}
+CHOOSE_THEIR_MAJOR = {
+    Path(__file__).name,
+    "test_examples_of_rq.py",
+    "test_suite_of_rq_2.py",
+    "test_suite_of_rq_3.py",
+}
 SHORT_FORM = {
     "test_application.py": "",
     "test_bad_input.py": "nothing_is_unpickled",
