@@ -42,9 +42,12 @@ class RQQueueKeys(NamedTuple):
     """One of RQ's queues, as rq/claim takes it."""
 
     spec: str
+    """The spec line of its tasks: see `task_spec`."""
     name: str
     list: str
+    """The key of its job ids."""
     started: str
+    """The key of its started registry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +58,7 @@ class RQClaimResult:
     suspended: bool = False
     """Whether `rq suspend` is in force."""
     empty: tuple[str, ...] = ()
-    """The keys of the queues that may be waited for."""
+    """The keys of the empty queues, on which the worker may block until a job comes."""
     dropped: tuple[str, ...] = ()
     """Ids whose jobs have expired or were deleted."""
     foreign: tuple[str, ...] = ()
@@ -77,18 +80,18 @@ def task_queue(rq_queue: str, prefix: str = "rq") -> str:
 def task_spec(queue: str, *, attempts: int) -> str:
     """The spec line of a job's task. attempts: how often a job is started whose worker dies.
 
-    It survives one more crash than that, since a worker must claim it to fail the job in RQ.
+    The task allows one more crash, since a worker must claim it once more to fail the job in RQ.
     """
     return write_spec(TaskSpec(queue, TASK_NAME, max_attempts=1, max_crashes=attempts + 1))
 
 
 def attempts_of(claim: Claim) -> int:
-    """The `attempts` of `task_spec`."""
+    """How often the job of a claim may be started: the `attempts` that `task_spec` was given."""
     return max(1, claim.spec.max_crashes - 1)
 
 
 def is_held(claim: Claim, record: bytes | None) -> bool:
-    """Whether the record of its task shows that a claim is still held."""
+    """Whether the stored record of a claim's task says "running", with the fence of that claim."""
     state, _, rest = (record or b"").partition(b" ")
     return state.startswith(b"r") and rest.startswith(b"%d " % claim.fence)
 

@@ -15,6 +15,7 @@ DUE_MARGIN_S: Final = 60
 """rq/move leaves a job to a running scheduler if it is due within this time."""
 CHANGED: Final = "was taken or changed meanwhile"
 DUE: Final = "is due within a minute, and a scheduler runs"
+"""CHANGED and DUE are the reasons why rq/move leaves a job in RQ, as the report words them."""
 
 
 class StoredRQJob(NamedTuple):
@@ -26,9 +27,11 @@ class StoredRQJob(NamedTuple):
     due_s: float | None
     """When a scheduled job is due, in seconds since 1970."""
     scheduler_lock: str
+    """The key of the lock that the scheduler of its queue holds."""
     fields: Mapping[bytes, bytes]
+    """Its hash. The job is moved only if that is still the same."""
     keys: tuple[bytes, ...]
-    """Those of its hash, its dependents, its dependencies and its results."""
+    """The keys of its hash, its dependents, its dependencies and its results."""
 
 
 def move_job(

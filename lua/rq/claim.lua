@@ -6,7 +6,7 @@ KEYS[1]  root      prefix of every key of the shard; the scripts in rq/ also use
 ARGV[1]  claimant  as in work/claim
 ARGV[2]  id        for the new task; it is also the nonce of work/claim
 ARGV[3]  lease_ms  as in work/claim
-ARGV[4]  jobs      what RQ's key of a job has before the id
+ARGV[4]  jobs      prefix of RQ's key of a job
 ARGV[5]  suspended RQ's key that `rq suspend` sets
 ARGV[6...]         queues in order of preference, each:
          spec        the spec line of its tasks
@@ -14,10 +14,11 @@ ARGV[6...]         queues in order of preference, each:
          list        RQ's key of its job ids
          started     RQ's key of its started registry
 
-Returns  {{id, record} or {}, suspended, {list, ...}, {job id, ...}, {list, ...}}
+Returns  {{id, record} or {}, suspended, empty, dropped, foreign}
          suspended  1 while RQ is suspended
-         then the lists that are empty and may be waited for; the ids that were dropped because their job has
-         expired or was deleted, at most 100; the keys that are no lists
+         empty      the lists that are empty, on which the caller may block
+         dropped    the ids that were removed because their job has expired or was deleted, at most 100
+         foreign    the keys that should be lists, and hold another type
 
 Of each queue, tasks that lost their worker come first. A job that leaves RQ's list enters RQ's started registry at
 once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the field coordq_task.
@@ -35,12 +36,13 @@ local function claim()
   local DROPPED_MAX, DESCRIPTION_MAX, STARTED_S = 100, 200, 90
   local empty, dropped, foreign = {}, {}, {}
 
+  -- Cuts a text without splitting a UTF-8 character.
   local function shorten(text)
     if #text <= DESCRIPTION_MAX then return text end
     return string.gsub(string.sub(text, 1, DESCRIPTION_MAX), '[\194-\244][\128-\191]*$', '') .. '...'
   end
 
-  -- RQ has requeued the job, so the failure of its last task is history.
+  -- RQ has requeued the job, so its last task is no dead letter any more.
   local function delete_dead_letter(id)
     if id and redis.call('ZSCORE', KEYS[1] .. 'dead', id) then get_retention().delete(id) end
   end
@@ -90,7 +92,7 @@ local function claim()
   local suspended = redis.call('EXISTS', ARGV[5])
   -- the record exists if this call is repeated after its grant was forgotten
   if not granted and suspended + redis.call('EXISTS', KEYS[1] .. 'read-only', KEYS[1] .. 't:' .. ARGV[2]) == 0 then
-    -- fails here if somebody else's data is in the way, and not when a job has left its list
+    -- If this key has a wrong type, fail now: after LPOP the error would lose a job.
     redis.call('ZCARD', KEYS[1] .. 'lease')
     promote()
     granted = grant_claims({ (next_task()) }, ARGV[1], ARGV[2], tonumber(ARGV[3]))

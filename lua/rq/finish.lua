@@ -24,7 +24,7 @@ if not task or task.fence ~= fence then return 'stale' end
 if string.find('sfc', task.state, 1, true) then return task.state end
 local state, body = string.match(redis.call('MGET', key)[1] or ARGV[2], '^([sfc])([^\n]+)$')
 if not state then return 'open' end
--- first, as Redis allows it at maxmemory
+-- ZREM is the first write: at maxmemory Redis allows it, and then also the script's later writes.
 if redis.call('ZREM', KEYS[1] .. 'lease', ARGV[1]) == 0 then return 'stale' end
 redis.call('UNLINK', key)
 change_counter(task.queue, 'running', -1)

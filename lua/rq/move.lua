@@ -16,7 +16,7 @@ ARGV[10...]        on_full and one group of one task, as in work/enqueue
 
 Returns  what work/enqueue returns; the job is deleted only with {"ok", "+"}
          {"changed"}  the job is not as it was read, has dependents, or has left its place; nothing was changed
-         {"due"}      a scheduler may be enqueueing it; nothing was changed
+         {"due"}      it is due within 60 s, and a scheduler may be enqueueing it; nothing was changed
 
 Only the first 10,000 ids of a queue are searched. A call that is repeated finds its task, or else no job.
 ]]

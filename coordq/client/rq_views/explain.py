@@ -26,7 +26,8 @@ POSITION_MAX: Final = 10_000
 READ_MAX: Final = 100
 """How many workers, or jobs that it depends on, are read for one job."""
 NAMED_MAX: Final = 5
-_FIXED: Final = {
+"""How many of the jobs that it depends on are named in an explanation."""
+_SENTENCE_BY_STATUS: Final = {
     "finished": "It has finished. Its result is in RQ: `job.return_value()`.",
     "canceled": "It was canceled in RQ, and does not run unless it is enqueued again.",
     "created": "It was saved, but not enqueued: call `queue.enqueue_job(job)`.",
@@ -67,7 +68,7 @@ def explain_job(namespace: str, shards: int, job: RQJob) -> Operation[str]:
     """Says what a job does or waits for, and what to do about it."""
     task = yield from jobs.current_task(job)
     if task and not task.state.ended and job.status in {"started", "failed", "stopped"}:
-        return (yield from _explain_open_task(namespace, shards, job, task))
+        return (yield from _explain_unfinished_task(namespace, shards, job, task))
     match job.status:
         case "queued":
             sentence = yield from _explain_queued(namespace, shards, job)
@@ -87,17 +88,19 @@ def explain_job(namespace: str, shards: int, job: RQJob) -> Operation[str]:
                 "the other jobs with that key have ended."
             )
         case _:
-            sentence = _FIXED.get(job.status, f"RQ has it with the unknown status {job.status!r}.")
+            sentence = _SENTENCE_BY_STATUS.get(
+                job.status, f"RQ has it with the unknown status {job.status!r}."
+            )
     return sentence
 
 
-def _explain_open_task(namespace: str, shards: int, job: RQJob, task: Task) -> Operation[str]:
+def _explain_unfinished_task(namespace: str, shards: int, job: RQJob, task: Task) -> Operation[str]:
     if task.state is TaskState.RUNNING:
         return (yield from explain_task(namespace, shards, task.id))
     cause = "Its run was interrupted" if job.status == "started" else "It was retried"
     if not (obstacle := (yield from _suspension())):
-        obstacle, ours = yield from _our_workers(namespace, shards, job)
-        if not obstacle and not ours:
+        obstacle, workers = yield from _coordq_workers(namespace, shards, job)
+        if not obstacle and not workers:
             obstacle = f"Only a coordq worker can do that: start `{_worker_command(job)}`."
     return f"{cause}, and it waits to run again. {obstacle or 'It is ahead of the queued jobs.'}"
 
@@ -113,22 +116,22 @@ def _explain_queued(namespace: str, shards: int, job: RQJob) -> Operation[str]:
         )
     place = f"beyond the first {POSITION_MAX}" if position is None else f"number {position + 1}"
     start = f"It is queued in {job.queue!r}, {place} of {length}."
-    obstacle, ours = yield from _our_workers(namespace, shards, job)
+    obstacle, workers = yield from _coordq_workers(namespace, shards, job)
     if obstacle := (yield from _suspension()) or obstacle:
         return f"{start} {obstacle}"
-    if ours:
-        return f"{start} It waits its turn: the queue has {pluralize(ours, 'coordq worker')}."
-    beats = []
+    if workers:
+        return f"{start} It waits its turn: the queue has {pluralize(workers, 'coordq worker')}."
+    seen_ms = []
     for worker in (
         yield from try_command("SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX)
     ) or ():
         beat = yield from try_command("HGET", worker.decode(errors="replace"), "last_heartbeat")
-        beats += [jobs.read_time(beat)] if beat else []
-    if not beats:
+        seen_ms += [jobs.read_time(beat)] if beat else []
+    if not seen_ms:
         return f"{start} No worker serves that queue: start `{_worker_command(job)}`."
     return (
-        f"{start} No coordq worker serves that queue; RQ lists {pluralize(len(beats), 'worker')} "
-        f"for it, last seen {_age(max(beats))} ago."
+        f"{start} No coordq worker serves that queue; RQ lists {pluralize(len(seen_ms), 'worker')} "
+        f"for it, last seen {_age(max(seen_ms))} ago."
     )
 
 
@@ -137,7 +140,7 @@ def _suspension() -> Operation[str]:
     return "RQ is suspended: no job starts until `rq resume`." if suspended else ""
 
 
-def _our_workers(namespace: str, shards: int, job: RQJob) -> Operation[tuple[str, int]]:
+def _coordq_workers(namespace: str, shards: int, job: RQJob) -> Operation[tuple[str, int]]:
     """What keeps coordq's workers from the queue of a job, if anything; and how many serve it."""
     stats, name = (yield from read_stats(shards)), job.task_queue
     if any(queue.paused and queue.name == name for queue in stats.queues):
@@ -218,7 +221,7 @@ def _requeue_command(job: RQJob) -> str:
 
 
 def task_to_cancel(job: RQJob) -> Operation[str]:
-    """The id of the task that runs a job. Raises Conflict, which names RQ's way, without one."""
+    """The id of the task that runs a job. Without one, a Conflict says how to cancel it in RQ."""
     task = yield from jobs.current_task(job)
     if task and task.state is TaskState.RUNNING:
         return task.id

@@ -24,9 +24,9 @@ from coordq.work.task import Task
 
 TEXT_MAX: Final = 500
 DATA_MAX: Final = 256 * 1024
-"""No larger `data` is fetched for the name of its function, and no traceback is longer."""
+"""In bytes. A job's `data` is not fetched if it is larger, and a traceback is cut to this."""
 CONTINUED: Final = frozenset({"rq-retried", "rq-returned", "rq-skipped"})
-"""The reasons of a task that has ended while its job went on in RQ."""
+"""Reasons for cancelling a task whose job RQ has retried, taken back, or dealt with otherwise."""
 _FUNCTION: Final = re.compile(r"[\w.:<>]{1,200}")
 _FIELDS: Final = (
     *("status", "origin", "description", "created_at", "enqueued_at", "started_at", "ended_at"),
@@ -44,11 +44,12 @@ class RQJob(JSONFields):
     function: str
     description: str
     queue: str
-    """RQ's name."""
+    """The queue's name in RQ."""
     status: str
-    """RQ's word."""
+    """As RQ stores it: "queued", "started", "finished" and so on."""
     created_ms: int
     enqueued_at: str
+    """As RQ stores it, for comparing with the arguments of a task."""
     enqueued_ms: int
     started_ms: int
     ended_ms: int
@@ -82,14 +83,14 @@ def try_command(*words: str | int) -> Operation[Any]:
 
 
 def has_rq(kind: str) -> Operation[bool]:
-    """Whether RQ's queues are there. kind: that of the Redis URL; a Cluster is not asked."""
+    """Whether this Redis has queues of RQ; false on a Cluster. kind: that of the Redis URL."""
     return not (yield from is_cluster(kind)) and bool(
         (yield from try_command("SCARD", rq_keys.queues()))
     )
 
 
 def is_cluster(kind: str) -> Operation[bool]:
-    """Whether RQ's keys may be on another node: a plain URL can lead to a Cluster too."""
+    """Whether Redis is a Cluster. The server is asked, since a plain URL can lead to one too."""
     if kind in {"cluster", "fake"}:
         return kind == "cluster"
     return b"cluster_enabled:1" in ((yield from try_command("INFO", "cluster")) or b"")
@@ -107,7 +108,8 @@ def read_job(job_id: str) -> Operation[RQJob | None]:
     text = {name: raw[name][:TEXT_MAX].decode(errors="replace") for name in _FIELDS}
     return RQJob(
         id=job_id,
-        function=_function_in(raw.get("data", b"")) or function_described(text["description"]),
+        function=_function_in_data(raw.get("data", b""))
+        or function_in_description(text["description"]),
         description=text["description"],
         queue=text["origin"],
         status=text["status"],
@@ -126,7 +128,8 @@ def read_job(job_id: str) -> Operation[RQJob | None]:
 
 def job_id_of(task: Task) -> str:
     """RQ's id of the job of a task; "" if it is an ordinary task."""
-    found = task.args.get("job") if task.name == TASK_NAME and isinstance(task.args, dict) else ""
+    is_job = task.spec.name == TASK_NAME  # not `task.name`, which `name_jobs` replaces
+    found = task.args.get("job") if is_job and isinstance(task.args, dict) else ""
     return found if isinstance(found, str) else ""
 
 
@@ -170,14 +173,14 @@ def read_time(text: bytes | None) -> int:
     return 0
 
 
-def function_described(description: str) -> str:
-    """The function in RQ's default description, `jobs.add(1, 2)`; else the name of its tasks."""
+def function_in_description(description: str) -> str:
+    """The function in RQ's default description, `jobs.add(1, 2)`; else "rq.job"."""
     name, bracket, _ = description.partition("(")
     return name if bracket and _FUNCTION.fullmatch(name) else TASK_NAME
 
 
-def _function_in(data: bytes) -> str:
-    """The first text in a job's `data`, which is JSON or pickle; "" if it has none."""
+def _function_in_data(data: bytes) -> str:
+    """The function's name, which is the first string in a job's JSON or pickle; "" without one."""
     from pickletools import genops  # it lists opcodes and runs none
 
     start, name = _decompress(data, 1024), ""

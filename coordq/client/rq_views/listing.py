@@ -37,20 +37,20 @@ def list_with_jobs(
             yield from tasks.list_tasks(shards, state=state, queue=queue, name=name, limit=limit)
         )
     arguments.wanted("task", name)
-    own = queue_of_tasks(queue) if queue in rq_queues else arguments.wanted("queue", queue)
-    queues = sorted({queue, own})
+    task_queue = queue_of_tasks(queue) if queue in rq_queues else arguments.wanted("queue", queue)
+    queues = sorted({queue, task_queue})
     found: list[Task] = []
     for wanted in tasks.LIST_ORDER if state is None else (state,):
         for one in queues:
             for shard in range(shards):
-                found += yield from _tasks(shard, wanted, one, name, limit - len(found))
+                found += yield from _named_tasks(shard, wanted, one, name, limit - len(found))
         for one in rq_queues if wanted in _WAITING_IN else ():
             if not queue or queue_of_tasks(one) in queues:
                 found += yield from _waiting_jobs(wanted, one, name, limit - len(found))
     return found
 
 
-def _tasks(
+def _named_tasks(
     shard: int, state: TaskState, queue: str, name: str, limit: int
 ) -> Operation[list[Task]]:
     found: list[Task] = []
@@ -90,19 +90,25 @@ def _has_name(task: Task, name: str) -> bool:
 
 
 def name_jobs(listed: Iterable[Task]) -> Operation[list[Task]]:
-    """Gives the tasks of RQ's jobs RQ's id and the function's name. `args["task"]` keeps the id."""
+    """Shows the task of a job as that job: with RQ's id, and with the function's name.
+
+    The task's own id moves to `args["task"]`. Ordinary tasks stay as they are.
+    """
     named = []
     for task in listed:
         if not (job_id := jobs.job_id_of(task)):
             named.append(task)
             continue
         job, args = (yield from jobs.read_job(job_id)), {**(task.args or {}), "task": task.id}
-        function = job.function if job else jobs.function_described(str(args.get("description")))
+        function = (
+            job.function if job else jobs.function_in_description(str(args.get("description")))
+        )
         named.append(replace(task, id=job_id, name=function, args=args))
     return named
 
 
 def _as_task(job: RQJob, queue: str, state: TaskState) -> Task:
+    """A row for a job that has no task yet."""
     spec = TaskSpec(queue_of_tasks(queue), TASK_NAME, max_attempts=1)
     args = {"job": job.id, "queue": queue, "description": job.description}
     return Task(

@@ -66,12 +66,12 @@ def task_rows(tasks: Iterable[Task]) -> list[Row]:
 
 def _task_note(task: Task) -> str:
     """The note of a task; for one of RQ's jobs, after its description."""
-    from coordq.work.rq_jobs import TASK_NAME
+    from coordq.client.rq_views.jobs import job_id_of
 
     text = note(task.error, None if task.state.ended else task.worker)
-    if task.spec.name != TASK_NAME or not isinstance(task.args, dict):
+    if not job_id_of(task):
         return text
-    return one_line(f"{task.args.get('description', '')} {text}")
+    return one_line(f"{(task.args or {}).get('description', '')} {text}")
 
 
 def note(error: dict[str, Any] | None, worker: str | None) -> str:

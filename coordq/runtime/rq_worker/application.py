@@ -1,4 +1,4 @@
-"""Imports what the options name, and builds RQ's worker from it."""
+"""Imports the modules and classes that the `--rq-...` options name, and builds RQ's worker."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from coordq.runtime.worker.rq_settings import RQSettings
 from coordq.suggestions import did_you_mean
 
 WORKER_TTL_S: Final = 30
-"""RQ lists a dead worker for a minute longer than this."""
+"""RQ's `worker_ttl`. RQ's tools list a dead worker for this time and another minute."""
 
 T = TypeVar("T")
 
@@ -95,11 +95,16 @@ def queues_on(worker: ClaimingWorker, connection: Redis) -> list[Queue]:
     return [worker.queue_class(one.name, connection, **options) for one in worker.queues]
 
 
+def known_queue_names(queue_class: type[Queue], connection: Redis) -> set[str]:
+    """The names of up to 1,000 of RQ's queues, for suggestions after a wrong name."""
+    prefix = queue_class.redis_queue_namespace_prefix
+    keys: Any = connection.srandmember(queue_class.redis_queues_keys, 1000)
+    return {key.decode(errors="replace").removeprefix(prefix) for key in keys}
+
+
 def warn_of_unknown_queues(worker: ClaimingWorker, shown_url: str) -> None:
-    """A queue that nobody has used is no error, but more often a wrong name or address."""
-    prefix = worker.queue_class.redis_queue_namespace_prefix
-    keys: Any = worker.connection.srandmember(worker.queue_class.redis_queues_keys, 1000)
-    known = {key.decode(errors="replace").removeprefix(prefix) for key in keys}
+    """Warn of queues that no producer has used: often the name or the Redis URL is wrong."""
+    known = known_queue_names(worker.queue_class, worker.connection)
     if not known:
         _log.warning(
             "RQ has no queues at %s yet. If its jobs are on another server or in another "

@@ -25,7 +25,7 @@ from coordq.work.payload import dump_args
 from coordq.work.rq_move import StoredRQJob
 
 JOB_HEADER: Final = "rq-job-id"
-_FEATURES: Final = {
+_UNSUPPORTED_FIELDS: Final = {
     b"success_callback_name": "has a callback",
     b"failure_callback_name": "has a callback",
     b"stopped_callback_name": "has a callback",
@@ -34,8 +34,8 @@ _FEATURES: Final = {
     b"rate_limit_key": "has a rate limit",
     b"group_id": "is in a group",
 }
-"""Fields of a job that a task has no place for."""
-_ARGUMENTS: Final = "has arguments that a task cannot take"
+"""Fields of a job that a task has no place for, with the reason for the report."""
+_BAD_ARGUMENTS: Final = "has arguments that a task cannot take"
 
 
 class NotMovable(Exception):
@@ -44,8 +44,8 @@ class NotMovable(Exception):
     def __init__(self, reason: str, detail: object = "") -> None:
         super().__init__(reason)
         self.reason = reason
-        is_foreign = isinstance(detail, BaseException) and not isinstance(detail, CoordqError)
-        self.detail = (f"{type(detail).__name__}: {detail}" if is_foreign else str(detail))[:300]
+        needs_type = isinstance(detail, BaseException) and not isinstance(detail, CoordqError)
+        self.detail = (f"{type(detail).__name__}: {detail}" if needs_type else str(detail))[:300]
 
 
 class _TaskDefinition(NamedTuple):
@@ -59,12 +59,14 @@ class JobConverter:
     def __init__(self, queue: str, serializer: Serializer) -> None:
         self._queue = queue
         self._serializer = serializer
-        self._targets: dict[str, _TaskDefinition | tuple[str, str]] = {}
+        self._definitions: dict[str, _TaskDefinition | tuple[str, str]] = {}
+        """By a function's path: its definition, or the reason and detail of its NotMovable."""
         self._functions: dict[str, object] = {}
+        """By task name, to notice two functions that would get the same one."""
 
     def convert(self, job: StoredRQJob, *, ttl_left_ms: int) -> TaskRequest:
-        """The task for a job, on shard 0, where the order is kept. Raises NotMovable."""
-        for name, reason in _FEATURES.items():
+        """The task for a job. All are on shard 0, so they keep their order. Raises NotMovable."""
+        for name, reason in _UNSUPPORTED_FIELDS.items():
             if (value := job.fields.get(name)) and (name, value) != (b"repeats_left", b"0"):
                 raise NotMovable(reason)
         try:
@@ -85,7 +87,7 @@ class JobConverter:
             raise NotMovable("calls a method of an instance")
         if job.fields.get(b"meta") and self._serializer.loads(job.fields[b"meta"]):
             raise NotMovable("has meta")
-        signature, defined = self._target(path)
+        signature, defined = self._definition(path)
         options = defined.merge(
             queue=self._queue,
             headers={**(defined.headers or {}), JOB_HEADER: job.id.decode()},
@@ -93,22 +95,22 @@ class JobConverter:
             durability="primary",
             unique=None,
             unique_for=0,
-            **_times(job, ttl_left_ms),
-            **_retries(job.fields, defined),
+            **_time_options(job, ttl_left_ms),
+            **_retry_options(job.fields, defined),
         )
         template = make_template(signature.task, options)
         return TaskRequest(new_id(0), template, _arguments(signature, args, kwargs))
 
-    def _target(self, path: str) -> _TaskDefinition:
-        if path not in self._targets:
+    def _definition(self, path: str) -> _TaskDefinition:
+        if path not in self._definitions:
             try:
-                self._targets[path] = self._import(path)
+                self._definitions[path] = self._import(path)
             except NotMovable as error:
-                self._targets[path] = (error.reason, error.detail)
-        target = self._targets[path]
-        if not isinstance(target, _TaskDefinition):
-            raise NotMovable(*target)
-        return target
+                self._definitions[path] = (error.reason, error.detail)
+        definition = self._definitions[path]
+        if not isinstance(definition, _TaskDefinition):
+            raise NotMovable(*definition)
+        return definition
 
     def _import(self, path: str) -> _TaskDefinition:
         try:
@@ -129,19 +131,21 @@ class JobConverter:
 
 
 def _arguments(signature: Signature, args: Any, kwargs: Any) -> bytes:
-    """The arguments as JSON by name, if a worker will read from it what the producer has sent."""
+    """The arguments as a JSON object. Raises NotMovable if JSON would change one of them."""
     try:
         text = dump_args(signature.task, signature.bind(args, kwargs))
         arrived = signature.bind_json(text)
     except CoordqError as error:
-        raise NotMovable(_ARGUMENTS, error) from None
+        raise NotMovable(_BAD_ARGUMENTS, error) from None
     for name, value in (dict(zip(signature.parameters, args, strict=False)) | kwargs).items():
         if arrived[name] != value:
-            raise NotMovable(_ARGUMENTS, f"{name}={value!r:.80} arrives as {arrived[name]!r:.80}")
+            raise NotMovable(
+                _BAD_ARGUMENTS, f"{name}={value!r:.80} arrives as {arrived[name]!r:.80}"
+            )
     return text
 
 
-def _times(job: StoredRQJob, ttl_left_ms: int) -> dict[str, Any]:
+def _time_options(job: StoredRQJob, ttl_left_ms: int) -> dict[str, Any]:
     """In RQ, -1 means no limit, and the ttl of a scheduled job begins when it is due."""
     timeout = float(job.fields.get(b"timeout") or 0) or Queue.DEFAULT_TIMEOUT
     result_ttl = int(job.fields.get(b"result_ttl") or DEFAULT_RESULT_TTL)
@@ -155,7 +159,7 @@ def _times(job: StoredRQJob, ttl_left_ms: int) -> dict[str, Any]:
     }
 
 
-def _retries(fields: Mapping[bytes, bytes], defined: TaskOptions) -> dict[str, Any]:
+def _retry_options(fields: Mapping[bytes, bytes], defined: TaskOptions) -> dict[str, Any]:
     """A job without Retry is tried once, unless its task function asks for more."""
     if not fields.get(b"retries_left"):
         return {"max_attempts": defined.max_attempts or 1}

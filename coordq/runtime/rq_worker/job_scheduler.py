@@ -32,8 +32,10 @@ _log = logging.getLogger("coordq.worker")
 class JobScheduler:
     """The scheduler of one process.
 
-    queues: on a connection that no horse uses. name: unique. lease_s: how long a lock lasts.
-    on_lead: called with each queue that it leads, in each round.
+    queues: on a connection of their own, which the forked processes of jobs do not use.
+    name: unique among all schedulers; it is the value of the lock.
+    lease_s: how long a lock lasts unless it is renewed.
+    on_lead: called by each `run_once` with each queue whose lock this scheduler holds.
     """
 
     def __init__(
@@ -51,7 +53,7 @@ class JobScheduler:
         self._outages = {one.name: OutageLog(_log, where=f" (queue {one.name})") for one in queues}
 
     def run_once(self) -> bool:
-        """Enqueue a page of what is due in each queue that it leads; true if more may be due."""
+        """Enqueue up to PAGE due jobs of each queue that it leads; true if more may be due."""
         more = False
         for queue in self._queues:
             try:
@@ -72,6 +74,7 @@ class JobScheduler:
                 release_lock(queue.connection, _lock_key(queue), self._name)
 
     def _lead(self, queue: Queue) -> bool:
+        """Take or renew the lock of a queue; false if another scheduler holds it."""
         connection = queue.connection
         lock = acquire_or_refresh_lock(connection, _lock_key(queue), self._name, self._lock_s)
         if lock == "taken":
@@ -84,6 +87,7 @@ class JobScheduler:
         return True
 
     def _enqueue_due(self, queue: Queue) -> int:
+        """Returns how many jobs were due. Raises WatchError if the lock or a job has changed."""
         registry, prefix = queue.scheduled_job_registry, queue.job_class.redis_job_namespace_prefix
         due: Any = queue.connection.zrangebyscore(registry.key, 0, current_timestamp(), 0, PAGE)
         if not due:

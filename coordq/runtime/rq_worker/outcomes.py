@@ -1,4 +1,7 @@
-"""The outcome of a job's task, and advice for failures that RQ does not explain."""
+"""The outcome of a job's task, and advice for failures that RQ does not explain.
+
+An outcome is what lua/rq/finish.lua takes: a letter for the task's final state, followed by JSON.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +18,16 @@ from coordq.work.rq_jobs import CANCELLED, FAILED, SUCCEEDED
 from coordq.work.stored_error import error_body
 
 FINISHED: Final = SUCCEEDED + b'{"rq_status":"finished"}'
-"""The result itself is in RQ: it need not be JSON."""
+"""The job has finished. Its return value is only in RQ, since it need not be JSON."""
 
 
 def failed(error: BaseException) -> bytes:
-    """RQ has the job as failed."""
+    """The job has failed, and RQ does not retry it."""
     return FAILED + error_body(error, "rq-failed")
 
 
 def retried(error: BaseException) -> bytes:
-    """RQ enqueues the job again, and then it gets another task."""
+    """RQ retries the job. This task is cancelled, and the next run gets a new one."""
     return CANCELLED + error_body(error, "rq-retried")
 
 

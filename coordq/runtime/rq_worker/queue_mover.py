@@ -23,6 +23,7 @@ from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidOption, QueueFull, RedisUnreachable, UnrecognizedData
 from coordq.json_fields import JSONFields
 from coordq.names import check_name
+from coordq.runtime.rq_worker.application import known_queue_names
 from coordq.runtime.rq_worker.job_converter import JobConverter, NotMovable
 from coordq.suggestions import did_you_mean
 from coordq.work.enqueue import TaskRequest
@@ -98,8 +99,7 @@ def _check_queue_exists(queue: Queue, shown_url: str) -> None:
         return
     if connection.exists(queue.key, queue.scheduled_job_registry.key):
         return
-    keys = connection.srandmember(queue.redis_queues_keys, PAGE)
-    known = [_text(key).removeprefix(queue.redis_queue_namespace_prefix) for key in keys]
+    known = known_queue_names(Queue, connection)
     advice = did_you_mean(queue.name, known) or ". Give --url the Redis that RQ uses."
     raise InvalidOption(f"RQ has no queue {queue.name!r} at {shown_url}{advice}", option="QUEUE")
 
@@ -116,8 +116,8 @@ class QueueMover:
         self._lock = RQScheduler.get_locking_key(queue.name)
         self._scheduled_key = queue.scheduled_job_registry.key
         self._report = MoveReport()
-        self._ids_ahead = 0  # in RQ's list, of jobs that stay
-        self._bytes = 0
+        self._ids_ahead = 0  # of jobs that stay in RQ's list, in front of the next job
+        self._moved_bytes = 0
         self._is_full = False
 
     def run(self) -> MoveReport:
@@ -136,7 +136,11 @@ class QueueMover:
         return self._report
 
     def _queued_ids(self) -> list[bytes]:
-        """Pages are counted from the end, because workers take from the front. They overlap."""
+        """The ids in the queue, from its front.
+
+        Workers take from the front meanwhile, so the pages are counted from the end. A new job
+        shifts those positions, so the ids that a page repeats are skipped.
+        """
         ids: list[bytes] = []
         end = -1
         while page := self._redis.lrange(self._queue.key, end - PAGE, end)[::-1]:
@@ -166,7 +170,7 @@ class QueueMover:
         report.tasks[name] = report.tasks.get(name, 0) + 1
         report.queued += due_s is None
         report.scheduled += due_s is not None
-        self._bytes += size_of(request)
+        self._moved_bytes += size_of(request)
 
     def _check(self, job: StoredRQJob, *, is_repeated: bool, has_dependents: bool) -> None:
         status = _text(job.fields.get(b"status", b""))
@@ -186,12 +190,12 @@ class QueueMover:
             raise NotMovable(f"is behind {SEARCH_MAX:,} jobs that stay")
 
     def _move(self, job: StoredRQJob, request: TaskRequest) -> None:
-        if self._is_full:  # also if there is room again, or this job would overtake others
+        if self._is_full:  # even if there is room again: this job must not overtake others
             raise NotMovable(FULL)
         engine = self._engine
         try:
             if self._dry_run:
-                self._predict(job, request)
+                self._check_dry_run(job, request)
             else:
                 call = partial(move_job, job)
                 run_operation(engine, enqueue(engine.namespace, engine.shards, request, call))
@@ -201,19 +205,23 @@ class QueueMover:
         except Conflict as error:
             raise NotMovable(str(error)) from None
 
-    def _predict(self, job: StoredRQJob, request: TaskRequest) -> None:
+    def _check_dry_run(self, job: StoredRQJob, request: TaskRequest) -> None:
         """Raise what rq/move would, had the earlier jobs been moved."""
         is_due = job.due_s is not None and job.due_s <= self._redis.time()[0] + DUE_MARGIN_S
         if is_due and self._redis.exists(self._lock):
             raise Conflict(DUE)
         queue, tasks = request.template.spec.queue, self._report.queued + self._report.scheduled
         backlog = run_operation(self._engine, read_backlog(self._engine.shards, queue))
-        if not backlog.has_room(tasks + 1, self._bytes + size_of(request)):
+        if not backlog.has_room(tasks + 1, self._moved_bytes + size_of(request)):
             raise QueueFull(FULL)
 
 
 def job_keys(job_id: bytes, queue: Queue) -> tuple[bytes, ...]:
-    """As StoredRQJob has them. RQ's names are made for a placeholder, since an id is any bytes."""
+    """The `keys` of a StoredRQJob.
+
+    RQ makes keys only for a valid id, and a stored id may be any bytes. So the keys are made for a
+    placeholder, which is then replaced.
+    """
     job = Job("ID", queue.connection)
     keys: Any = (job.key, job.dependents_key, job.dependencies_key, Result.get_key(job.id))
     encoded = (key.encode() if isinstance(key, str) else key for key in keys)

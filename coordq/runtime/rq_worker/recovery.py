@@ -1,4 +1,4 @@
-"""Decides what a claimed task means for its job, and tidies RQ's records of an earlier run."""
+"""Loads the job of a claimed task, and corrects RQ's records after an interrupted run."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ class UnreadableJob(Exception):
 
 
 def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
-    """The job of a claim. One that must fail raises its error when it is performed.
+    """The job of a claim.
 
+    If the job is unreadable or has no attempts left, its `perform` raises an error that says so.
     Raises JobNotWanted; UnreadableJob if RQ cannot even record a failure; RedisError.
     """
     try:
@@ -59,7 +60,7 @@ def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
 
 
 def _replace_unreadable(queue: Queue, claim: Claim, args: RQJobArgs, error: Exception) -> Job:
-    """Set the record aside, and put one in its place that RQ's tools can list."""
+    """Rename the job's damaged hash, and store a job in its place that RQ's tools can list."""
     key = queue.job_class.redis_job_namespace_prefix + args.job
     if not queue.connection.exists(key):
         raise JobNotWanted("it was deleted")
@@ -92,19 +93,21 @@ def _describe(error: Exception) -> str:
 def _check_still_wanted(job: Job, queue: Queue, args: RQJobArgs) -> None:
     """Raise JobNotWanted if RQ or its user has dealt with the job since it was taken."""
     status = job.get_status(refresh=False)
-    taken = str_to_date(args.enqueued_at.encode()) if args.enqueued_at else None
-    # "finished" alone proves nothing: a callback that saves its job stores that before the commit.
-    if status == JobStatus.CANCELED or (status == JobStatus.FINISHED and job.enqueued_at != taken):
+    when_taken = str_to_date(args.enqueued_at.encode()) if args.enqueued_at else None
+    # "finished" alone may be from the interrupted run: a callback that saves its job stores it.
+    another_run_finished = status == JobStatus.FINISHED and job.enqueued_at != when_taken
+    if status == JobStatus.CANCELED or another_run_finished:
         raise JobNotWanted(f"RQ has it as {status.value}")
-    is_newer = taken is not None and job.enqueued_at is not None and job.enqueued_at > taken
+    is_newer = when_taken and job.enqueued_at and job.enqueued_at > when_taken
     if is_newer or status.value == "rate_limited" or job.id in queue.scheduled_job_registry:
         raise JobNotWanted("RQ has enqueued it again")
 
 
 def _remove_earlier_executions(job: Job) -> None:
-    """Or RQ would fail the job as abandoned when they expire, whatever has become of it since."""
+    """Remove RQ's records of earlier runs: when one expires, RQ fails the job as abandoned."""
     since = job.enqueued_at if job.get_status(refresh=False) == JobStatus.STARTED else None
-    with suppress(ValueError), job.connection.pipeline() as transaction:  # one has just ended
+    # RQ raises ValueError for an execution that ends while it is read.
+    with suppress(ValueError), job.connection.pipeline() as transaction:
         for execution in job.get_executions():
             if since is None or execution.created_at < since:
                 execution.delete(job, transaction)
@@ -113,27 +116,27 @@ def _remove_earlier_executions(job: Job) -> None:
 
 def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
     """Remove what an interrupted run has left, and note it among the job's results."""
-    worker, is_spent = job.worker_name or "unknown", claim.crashes >= attempts_of(claim)
+    worker, is_exhausted = job.worker_name or "unknown", claim.crashes >= attempts_of(claim)
     is_failed = job.get_status(refresh=False) == JobStatus.FAILED
-    if is_spent and is_failed and job.id in queue.failed_job_registry:
+    if is_exhausted and is_failed and job.id in queue.failed_job_registry:
         raise JobNotWanted("RQ has failed it as abandoned")
     started = queue.started_job_registry.key
     entries = [entry for entry, _ in queue.connection.zscan_iter(started, f"{job.id}:*", 1000)]
-    own = f"{job.id}:{claim.id}".encode()
-    was_started = claim.crashes > 0 or any(entry != own for entry in entries)
+    own_entry = f"{job.id}:{claim.id}".encode()
+    was_started = claim.crashes > 0 or any(entry != own_entry for entry in entries)
     with queue.connection.pipeline() as transaction:
         job.execution_registry.delete(job=job, pipeline=transaction)
         for entry in entries:
             transaction.zrem(started, entry)
-        transaction.zadd(started, {own: current_timestamp() + STARTED_S})
+        transaction.zadd(started, {own_entry: current_timestamp() + STARTED_S})
         queue.failed_job_registry.remove(job, pipeline=transaction)
         job.set_status(JobStatus.STARTED, pipeline=transaction)
-        if was_started and not is_spent:
+        if was_started and not is_exhausted:
             note = f"The run on worker {worker} was interrupted, and coordq starts the job again."
             ttl = job.failure_ttl or DEFAULT_FAILURE_TTL
             Result.create(job, Result.Type.RETRIED, ttl, None, note, worker, transaction)
         transaction.execute()
-    if is_spent:
+    if is_exhausted:
         times = pluralize(claim.crashes, "time")
         message = f"Its worker died {times} while running it, which is the limit (--rq-attempts)."
         job.perform = _raising(AbandonedJobError(message))  # type: ignore[method-assign]
@@ -142,7 +145,10 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
 
 
 def enqueue_missed_dependents(queue: Queue, job_id: str) -> None:
-    """Do what RQ does only after its commit, for a process that may have died in between."""
+    """Enqueue the jobs that wait for an ended job.
+
+    RQ does that after it has stored the job's outcome, and the process may have died in between.
+    """
     try:
         job = queue.fetch_job(job_id)
         if job and job.get_status(refresh=False) in {JobStatus.FAILED, JobStatus.STOPPED}:
