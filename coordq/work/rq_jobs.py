@@ -23,6 +23,8 @@ TASK_FIELD: Final = "coordq_task"
 """The field of a job's hash that holds the id of its latest task."""
 SUCCEEDED, FAILED, CANCELLED = b"s", b"f", b"c"
 """An outcome is one of these, followed by JSON: a result, or an error."""
+RETRIED, RETURNED, SKIPPED = "rq-retried", "rq-returned", "rq-skipped"
+"""The reasons of a cancelled task whose job RQ goes on with."""
 
 
 class RQJobArgs(NamedTuple):
@@ -61,7 +63,7 @@ class RQClaimResult:
     """The keys of the empty queues, on which the worker may block until a job comes."""
     dropped: tuple[str, ...] = ()
     """Ids whose jobs have expired or were deleted."""
-    foreign: tuple[str, ...] = ()
+    not_lists: tuple[str, ...] = ()
     """Keys of queues that hold something other than a list."""
 
 
@@ -88,6 +90,11 @@ def task_spec(queue: str, *, attempts: int) -> str:
 def attempts_of(claim: Claim) -> int:
     """How often the job of a claim may be started: the `attempts` that `task_spec` was given."""
     return max(1, claim.spec.max_crashes - 1)
+
+
+def started_entry(job_id: str, claim: Claim) -> str:
+    """The entry that rq/claim makes in RQ's started registry, until the run has its own."""
+    return f"{job_id}:{claim.id}"
 
 
 def is_held(claim: Claim, record: bytes | None) -> bool:

@@ -14,11 +14,11 @@ ARGV[6...]         queues in order of preference, each:
          list        RQ's key of its job ids
          started     RQ's key of its started registry
 
-Returns  {{id, record} or {}, suspended, empty, dropped, foreign}
+Returns  {{id, record} or {}, suspended, empty, dropped, not_lists}
          suspended  1 while RQ is suspended
          empty      the lists that are empty, on which the caller may block
          dropped    the ids that were removed because their job has expired or was deleted, at most 100
-         foreign    the keys that should be lists, and hold another type
+         not_lists  the keys that should be lists, and hold another type
 
 Of each queue, tasks that lost their worker come first. A job that leaves RQ's list enters RQ's started registry at
 once, as <job id>:<task id>, so RQ always knows where it is. Its hash gets the field coordq_task.
@@ -34,7 +34,7 @@ local function claim()
 --- @include lib/promote
 --- @include lib/grant_claims
   local DROPPED_MAX, DESCRIPTION_MAX, STARTED_S = 100, 200, 90
-  local empty, dropped, foreign = {}, {}, {}
+  local empty, dropped, not_lists = {}, {}, {}
 
   -- Cuts a text without splitting a UTF-8 character.
   local function shorten(text)
@@ -70,7 +70,7 @@ local function claim()
     while #dropped < DROPPED_MAX do
       local job_id = redis.pcall('LPOP', list)
       if type(job_id) ~= 'string' then
-        table.insert(job_id and foreign or empty, list)
+        table.insert(job_id and not_lists or empty, list)
         return nil
       end
       if redis.call('EXISTS', ARGV[4] .. job_id) == 1 then return create_task(job_id, spec, name, started) end
@@ -98,6 +98,6 @@ local function claim()
     granted = grant_claims({ (next_task()) }, ARGV[1], ARGV[2], tonumber(ARGV[3]))
     flush_changes()
   end
-  return { granted or {}, suspended, empty, dropped, foreign }
+  return { granted or {}, suspended, empty, dropped, not_lists }
 end
 return claim()

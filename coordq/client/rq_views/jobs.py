@@ -19,13 +19,13 @@ from coordq.errors import RedisAccessDenied, TaskNotFound, UnrecognizedData
 from coordq.ids import is_id
 from coordq.json_fields import JSONFields, read_json
 from coordq.stored_data import READ_ERRORS, check_shape, read_ms
-from coordq.work.rq_jobs import TASK_FIELD, TASK_NAME, task_queue
+from coordq.work.rq_jobs import RETRIED, RETURNED, SKIPPED, TASK_FIELD, TASK_NAME, task_queue
 from coordq.work.task import Task
 
 TEXT_MAX: Final = 500
 DATA_MAX: Final = 256 * 1024
 """In bytes. A job's `data` is not fetched if it is larger, and a traceback is cut to this."""
-CONTINUED: Final = frozenset({"rq-retried", "rq-returned", "rq-skipped"})
+CONTINUED: Final = frozenset({RETRIED, RETURNED, SKIPPED})
 """Reasons for cancelling a task whose job RQ has retried, taken back, or dealt with otherwise."""
 _FUNCTION: Final = re.compile(r"[\w.:<>]{1,200}")
 _FIELDS: Final = (

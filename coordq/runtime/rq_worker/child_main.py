@@ -111,7 +111,7 @@ class ChildWorker(ClaimingWorker):
         _log.info("%s: %s (%s)", queue.name, job.description, job.id)
 
     def execute_job(self, job: Job, queue: Queue) -> None:
-        """Run a job, and log its success here: a horse pays for each page that it touches."""
+        """Run a job, and log its success here: a horse must copy each page that it touches."""
         began, succeeded = clock.monotonic(), self.claims.succeeded
         super().execute_job(job, queue)
         self._has_succeeded = self.claims.succeeded > succeeded
@@ -153,7 +153,7 @@ class RQChildMain:
         self._worker = application.build_worker(ChildWorker, rq, connection, name=name)
         self._worker.claims, self._worker.child = self._claims, self
         self._worker.get_redis_server_version()
-        if start.name.endswith("/0.0"):
+        if start.name.endswith("/0.0"):  # the worker's first child, so it is logged once
             application.warn_of_unknown_queues(self._worker, engine.address.shown)
         self._scheduler = JobScheduler(
             application.queues_on(self._worker, open_rq_redis(engine)),

@@ -40,7 +40,14 @@ from coordq.runtime.rq_worker.recovery import (
 from coordq.runtime.worker.shared_claim_table import CounterField
 from coordq.stored_data import READ_ERRORS
 from coordq.work.claim import FIRST_CLAIM_VERSION, Claim
-from coordq.work.rq_jobs import RQClaimResult, attempts_of, read_job_args
+from coordq.work.rq_jobs import (
+    RETURNED,
+    SKIPPED,
+    RQClaimResult,
+    attempts_of,
+    read_job_args,
+    started_entry,
+)
 
 if TYPE_CHECKING:
     from rq import Worker as _RQWorker
@@ -176,7 +183,7 @@ class ClaimingWorker(_RQWorker):
             job = load_job(queue, claim, args)
         except (JobNotWanted, UnreadableJob) as error:
             self._end_without_job(error, args.job)
-            self.connection.zrem(queue.started_job_registry.key, f"{args.job}:{claim.id}")
+            self.connection.zrem(queue.started_job_registry.key, started_entry(args.job, claim))
             return None
         except Exception as error:
             self.claims.release(crashed=not is_outage(error))
@@ -195,7 +202,7 @@ class ClaimingWorker(_RQWorker):
     def _end_without_job(self, error: Exception, job_id: str = "?") -> None:
         _log.warning("job %s does not run: %s", job_id, error)
         if isinstance(error, JobNotWanted):
-            self.claims.finish(outcomes.cancelled("rq-skipped", f"the job did not run: {error}"))
+            self.claims.finish(outcomes.cancelled(SKIPPED, f"the job did not run: {error}"))
         else:
             self.claims.finish(outcomes.failed(error))
 
@@ -238,7 +245,7 @@ class ClaimingWorker(_RQWorker):
         """RQ enters a run in the started registry with "busy". That replaces the claim's entry."""
         super().set_state(state, pipeline)
         if state == WorkerStatus.BUSY and pipeline is not None and (run := self.job_run):
-            pipeline.zrem(run.job.started_job_registry.key, f"{run.job.id}:{run.claim.id}")
+            pipeline.zrem(run.job.started_job_registry.key, started_entry(run.job.id, run.claim))
 
     def fork_work_horse(self, job: Job, queue: Queue) -> None:
         """Fork, and tell the parent which process group to kill if this process dies."""
@@ -255,7 +262,7 @@ class ClaimingWorker(_RQWorker):
         """The entry of the horse."""
         if self._forked_by:  # not if it is called in a process that somebody else has started
             horse.die_with_parent(self._forked_by)
-        self.death_penalty_class = horse.watched(self.death_penalty_class)
+        self.death_penalty_class = horse.timeout_class(self.death_penalty_class)
         super().main_work_horse(job, queue)
 
     def wait_for_horse(self) -> Any:
@@ -307,7 +314,7 @@ class ClaimingWorker(_RQWorker):
         only_commits = sys.exception() is None and not job.success_callback  # a commit is fenced
         while True:
             if run is not None and not only_commits:
-                self.claims.check(self.connection)
+                self.claims.confirm(self.connection)
             try:
                 super().handle_execution_ended(job, queue, heartbeat_ttl)
             except RedisError as error:
@@ -348,8 +355,8 @@ class ClaimingWorker(_RQWorker):
             if run.horse_died and run.kill_reason == "shutdown":
                 self._return_to_rq(job, queue)
                 return
-            may_crash = not run.kill_reason and run.claim.crashes + 1 < attempts_of(run.claim)
-            if run.horse_died and (may_crash or run.kill_reason == "lost"):
+            may_rerun = not run.kill_reason and run.claim.crashes + 1 < attempts_of(run.claim)
+            if run.horse_died and (may_rerun or run.kill_reason == "lost"):
                 return
             kwargs["exc_string"] = self._explain_failure(run, kwargs.get("exc_string", ""))
         super().handle_job_failure(job, queue, *args, **kwargs)
@@ -372,7 +379,7 @@ class ClaimingWorker(_RQWorker):
     def _return_to_rq(self, job: Job, queue: Queue) -> None:
         """Put a job at the front of its queue again, where RQ's own workers find it too."""
         with self.connection.pipeline() as transaction:
-            returned = outcomes.cancelled("rq-returned", "its worker shut down")
+            returned = outcomes.cancelled(RETURNED, "its worker shut down")
             self.claims.add_outcome(transaction, returned)
             job.execution_registry.delete(job=job, pipeline=transaction)
             if job.get_status() != JobStatus.CANCELED:

@@ -22,7 +22,7 @@ _PR_SET_PDEATHSIG: Final = 1
 _SIGKILL: Final = ctypes.c_ulong(signal.SIGKILL)
 _DEADLINE: Final = struct.Struct("d")
 _prctl: Final = ctypes.CDLL(None).prctl if sys.platform == "linux" else None
-_shared: Final = mmap.mmap(-1, _DEADLINE.size)
+_shared_deadline: Final = mmap.mmap(-1, _DEADLINE.size)
 """The deadline of the running job or callback; forks share it."""
 
 
@@ -32,7 +32,9 @@ class WatchedDeathPenalty(UnixSignalDeathPenalty):
     def setup_death_penalty(self) -> None:
         super().setup_death_penalty()
         if self._timeout > 0:
-            _DEADLINE.pack_into(_shared, 0, clock.monotonic() + self._timeout + SIGNAL_GRACE_S)
+            _DEADLINE.pack_into(
+                _shared_deadline, 0, clock.monotonic() + self._timeout + SIGNAL_GRACE_S
+            )
 
     def handle_death_penalty(self, signum: int, frame: FrameType | None) -> None:
         clear_deadline()
@@ -43,19 +45,19 @@ class WatchedDeathPenalty(UnixSignalDeathPenalty):
         super().cancel_death_penalty()
 
 
-def watched(death_penalty: Any) -> Any:
+def timeout_class(death_penalty: Any) -> Any:
     """The class for timeouts in a horse: ours in place of RQ's default, else the given one."""
     return WatchedDeathPenalty if death_penalty is UnixSignalDeathPenalty else death_penalty
 
 
 def deadline() -> float:
     """By when the running job must have noticed its timeout, on the monotonic clock; 0: never."""
-    return float(_DEADLINE.unpack_from(_shared)[0])
+    return float(_DEADLINE.unpack_from(_shared_deadline)[0])
 
 
 def clear_deadline() -> None:
     """Forget the deadline."""
-    _DEADLINE.pack_into(_shared, 0, 0.0)
+    _DEADLINE.pack_into(_shared_deadline, 0, 0.0)
 
 
 def die_with_parent(parent_pid: int) -> None:

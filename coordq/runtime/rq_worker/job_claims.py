@@ -76,7 +76,7 @@ class JobClaims:
         self._attempts = attempts
         self._blocking = BlockingCommands(engine)
         self._queue_keys: dict[str, RQQueueKeys] = {}
-        self._foreign: tuple[str, ...] = ()
+        self._not_lists: tuple[str, ...] = ()
         self._times = TimeAccounting()
         self._counters = AgentCounterTable([(AGENT_NAME, [TASK_NAME])])
         self._claimed_at = 0.0
@@ -99,7 +99,7 @@ class JobClaims:
 
         None if no heartbeat was answered within half a lease: this worker may be cut off.
         """
-        if self.unconfirmed_s() > self._lease_ms / 2000:
+        if 1000 * self.unconfirmed_s() > self._lease_ms / 2:
             return None
         call = rq_jobs.claim_job(
             new_id(),
@@ -130,9 +130,9 @@ class JobClaims:
     def _log_problems(self, found: RQClaimResult) -> None:
         for job_id in found.dropped:
             _log.warning("job %s is skipped: it has expired, or was deleted", job_id)
-        for key in set(found.foreign) - set(self._foreign):
+        for key in set(found.not_lists) - set(self._not_lists):
             _log.error("the key %s is no queue of RQ, since it is no list: delete it", key)
-            self._foreign += (key,)
+            self._not_lists += (key,)
 
     def wait(self, queues: Sequence[Queue], empty: Collection[str], timeout_s: float) -> bool:
         """Wait until a job may be there; false after `wake` or the timeout. empty: as claimed."""
@@ -152,11 +152,11 @@ class JobClaims:
 
     # -- committing ----------------------------------------------------------------------------
 
-    def check(self, connection: Redis) -> None:
+    def confirm(self, connection: Redis) -> None:
         """Wait until Redis answers. Raises CommitRefused unless the claim is held and open."""
         while True:
             with suppress(RedisError):
-                return self._check(*connection.mget(self._fence_keys))
+                return self._require_held(*connection.mget(self._fence_keys))
             time.sleep(RETRY_S)
 
     def add_outcome(self, transaction: Pipeline, outcome: bytes) -> None:
@@ -165,10 +165,10 @@ class JobClaims:
         Raises CommitRefused.
         """
         task_key, outcome_key = self._fence_keys
-        self._check(*watch_and_get(transaction, task_key, outcome_key))
+        self._require_held(*watch_and_get(transaction, task_key, outcome_key))
         transaction.set(outcome_key, outcome, ex=OUTCOME_TTL_S)
 
-    def _check(self, record: Any, outcome: Any) -> None:
+    def _require_held(self, record: Any, outcome: Any) -> None:
         assert self.held is not None
         if outcome is not None or not rq_jobs.is_held(self.held, record):
             raise CommitRefused

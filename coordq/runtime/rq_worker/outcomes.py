@@ -14,7 +14,7 @@ from rq.job import Job
 from rq.serializers import DefaultSerializer
 from rq.utils import import_attribute
 
-from coordq.work.rq_jobs import CANCELLED, FAILED, SUCCEEDED
+from coordq.work.rq_jobs import CANCELLED, FAILED, RETRIED, SUCCEEDED
 from coordq.work.stored_error import error_body
 
 FINISHED: Final = SUCCEEDED + b'{"rq_status":"finished"}'
@@ -28,7 +28,7 @@ def failed(error: BaseException) -> bytes:
 
 def retried(error: BaseException) -> bytes:
     """RQ retries the job. This task is cancelled, and the next run gets a new one."""
-    return CANCELLED + error_body(error, "rq-retried")
+    return CANCELLED + error_body(error, RETRIED)
 
 
 def cancelled(reason: str, message: str) -> bytes:

@@ -18,7 +18,7 @@ from rq.utils import current_timestamp, str_to_date
 from coordq.engine.rq_redis import RedisError, is_outage
 from coordq.wording import pluralize
 from coordq.work.claim import FIRST_CLAIM_VERSION, Claim
-from coordq.work.rq_jobs import TASK_FIELD, RQJobArgs, attempts_of
+from coordq.work.rq_jobs import TASK_FIELD, RQJobArgs, attempts_of, started_entry
 
 STARTED_S: Final = 90
 """How long an entry of the started registry lasts, as in lua/rq/claim.lua."""
@@ -122,7 +122,7 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         raise JobNotWanted("RQ has failed it as abandoned")
     started = queue.started_job_registry.key
     entries = [entry for entry, _ in queue.connection.zscan_iter(started, f"{job.id}:*", 1000)]
-    own_entry = f"{job.id}:{claim.id}".encode()
+    own_entry = started_entry(job.id, claim).encode()
     was_started = claim.crashes > 0 or any(entry != own_entry for entry in entries)
     with queue.connection.pipeline() as transaction:
         job.execution_registry.delete(job=job, pipeline=transaction)
