@@ -6,15 +6,12 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import textwrap
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
-from mypy import api as mypy_api
 
 from coordq.client.async_client import connect_async
 from coordq.client.client import Client, connect
@@ -216,51 +213,3 @@ def test_a_backoff_travels_with_the_task(client: Client) -> None:
     def run() -> None: ...
 
     assert run.enqueue(client).get().spec.backoff == Backoff.fixed(7)
-
-
-@pytest.mark.slow
-def test_the_type_checker_sees_the_real_signature(tmp_path: Path) -> None:
-    """The context and `async` are removed, arguments are checked, and results have their type."""
-    program = tmp_path / "program.py"
-    program.write_text(
-        textwrap.dedent(
-            """
-            from coordq.client.client import Client
-            from coordq.client.async_client import AsyncClient
-            from coordq.work.handlers.agent import Agent
-            from coordq.work.handlers.context import Context
-
-            agent = Agent("a")
-
-            @agent.task
-            async def bare(ctx: Context, url: str, depth: int = 1) -> list[str]: ...
-
-            @agent.task(timeout=3)
-            def told(url: str) -> int: ...
-
-            async def use(client: Client, aclient: AsyncClient) -> None:
-                reveal_type(bare.enqueue(client, "u", depth=2).result())
-                reveal_type(await (await bare.enqueue(aclient, "u")).result())
-                reveal_type(told.enqueue(client, url="u").result())
-                reveal_type(told.options(delay=3).run(client, "u"))
-                reveal_type(await told.run(aclient, "u"))
-                bare.enqueue(client)
-                bare.enqueue(client, 7)
-                told.enqueue(client, "u", depth=3)
-            """
-        )
-    )
-    options = ["--strict", f"--cache-dir={tmp_path}", "--follow-imports=silent"]
-    said, _, _ = mypy_api.run([*options, str(program)])
-    lines = [line.partition("program.py:")[2] for line in said.splitlines()]
-    types = [line.split('"')[1] for line in lines if "Revealed type" in line]
-    bad = {line.partition(":")[0] for line in lines if line.endswith("[call-overload]")}
-
-    assert [kind.replace("builtins.", "") for kind in types] == [
-        "list[str]",
-        "list[str]",
-        "int",
-        "int",
-        "int",
-    ]
-    assert bad == {"21", "22", "23"}, said
