@@ -5,6 +5,7 @@ Needs a package index and the Hugging Face hub.
 It builds the wheel and installs it with pip into empty environments. There, with no server on PATH,
 it runs the README's first example on each given Python, and uses each extra on its own. For the
 other promised pairs of Python and platform it checks that a wheel of the server exists.
+With --short it runs only the README's example.
 """
 
 from __future__ import annotations
@@ -240,19 +241,21 @@ def main() -> int:
     """Run all checks; returns the exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("pythons", nargs="*", default=["3.11", "3.13"], help="default: 3.11 3.13")
-    versions = parser.parse_args().pythons
+    parser.add_argument("--short", action="store_true", help="only the README's example")
+    given = parser.parse_args()
+    extras = sorted(set(PROJECT["optional-dependencies"]) - DEVELOPMENT_EXTRAS)
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
         installer = Installer(Path(folder))
         checks = {}
-        for version in versions:
+        for version in given.pythons:
             name = f"the README's example on Python {version}"
             if python := find_python(version):
                 checks[name] = partial(installer.check_readme, python)
             else:
                 print(f"skipped  {name}: that Python is not installed")
-        for extra in sorted(set(PROJECT["optional-dependencies"]) - DEVELOPMENT_EXTRAS):
+        for extra in () if given.short else extras:
             checks[f"coordq[{extra}] alone"] = partial(installer.check_extra, extra)
-        for platform in PLATFORMS:
+        for platform in () if given.short else PLATFORMS:
             name = f"a wheel of the server for {platform}, Python {PYTHONS[0]} to {PYTHONS[-1]}"
             checks[name] = partial(installer.check_server_wheel, platform)
         with ThreadPoolExecutor(2) as pool:

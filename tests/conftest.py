@@ -10,12 +10,13 @@ after the other.
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import logging
 import os
 import secrets
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from xdist.scheduler import LoadFileScheduling
 from benchmarks.state.postgres_server import MISSING, PostgresServer, find_postgres
 from coordq.engine.redis_binary import bundled_binary
 from tests.clusters import Cluster
+from tests.forms import FULL, only_in_long_form
 from tests.proxy import LossyProxy
 from tests.replicas import SentinelGroup
 from tests.servers import Server, any_binary, binary_on_path
@@ -69,6 +71,38 @@ def _scheduling_scope(test: str) -> str:
     """The folder or file whose tests run in the same process as `test`."""
     file = test.partition("::")[0]
     return "tests/chaos" if file.startswith("tests/chaos/") else file
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Modules and tests live as long as the run, so the garbage collector need not search them."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+def _takes_a_part(config: pytest.Config) -> bool:
+    """Whether this is the short form of all suites, and not a run that chooses its tests."""
+    by_path = config.args_source is pytest.Config.ArgsSource.ARGS
+    return not (FULL or by_path or config.option.keyword or config.option.markexpr)
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    """Says that tests are left out: with `-n`, pytest does not."""
+    note = "short form: leaves out some tests (tests/forms.py); FULL_SUITES=1 runs all"
+    return [note] if _takes_a_part(config) else []
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leaves out what only the long form runs."""
+    if _takes_a_part(config):
+        left_out = only_in_long_form(item.nodeid for item in items)
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
+        items[:] = [item for item in items if item.nodeid not in left_out]
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -16,6 +16,7 @@ from coordq.bus.receive import ReceivedEntry, extend_visibility
 from coordq.engine.sync_engine import open_engine
 from tests.bus.bus_shard import BusShard
 from tests.bus.model import LANES, GroupModel, Model, is_increasing
+from tests.forms import by_form
 
 TOPICS = ("a.x", "a.y", "b.x")
 GROUPS = {"g": ("a.*",), "h": ("*.x",), "i": ("**",)}
@@ -248,7 +249,7 @@ def test_the_bus_behaves_like_the_model(redis_url: str) -> None:
     run_state_machine_as_test(
         Bus,
         settings=settings(
-            max_examples=40,
+            max_examples=by_form(short=15, long=40),
             stateful_step_count=30,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
         ),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from functools import partial
@@ -16,11 +15,12 @@ import pytest
 
 from chaos.planted_bugs import BUGS, copy_code_with_bug
 from chaos.system.process_tree import environment
+from tests.forms import FULL
 from tests.waiting import wait_until
 
-SHORT_FORM = ("no-fence", "early-join", "ack-on-delivery", "concurrent-turns", "no-epoch")
-"""One bug each of tasks, flows, messages, sessions and leaders."""
-TESTED = tuple(BUGS) if os.environ.get("FULL_SUITES") else SHORT_FORM
+SHORT_FORM = ("no-fence", "ack-on-delivery")
+"""One bug each of tasks and messages: every bug costs the run of a whole fleet."""
+TESTED = tuple(BUGS) if FULL else SHORT_FORM
 FAULTS = ("stop-worker", "stale-leader")
 """The faults that these bugs need to have an effect."""
 SETTINGS: dict[str, Any] = {

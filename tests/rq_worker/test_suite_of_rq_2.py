@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.forms import FULL
 from tests.rq_worker.rq_suite.runner import RQSuite
 from tests.servers import Server
 
@@ -13,6 +14,7 @@ pytestmark = pytest.mark.live
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1; the short form has those of rq 3")
 @pytest.mark.timeout(900)
 def test_the_tests_of_rq_2_pass(rq_server: Server, tmp_path: Path) -> None:
     """The counts show that the tests were found, and that their jobs came from coordq."""

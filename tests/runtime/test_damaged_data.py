@@ -39,12 +39,15 @@ from coordq.work.finish import TaskOutcome, finish
 from tests import linked_data
 from tests.consensus.fleet.binding import confirmation, expire_leader
 from tests.damage import StoredValue, damaged, stored_members, stored_values
+from tests.forms import FULL
 from tests.waiting import wait_until
 from tests.work.shards.sharded_namespace import SHARDS, ShardedNamespace
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "1"))
+STRIDE = 1 if FULL or ROUNDS > 1 else 3
+"""The short form does every third damage to the values of a fleet."""
 SEED = os.environ.get("FUZZ_SEED", "0")
 LISTS = (
     "list, dead-letter list, events, queue list, workers list, fleet status, doctor, audit, "
@@ -246,7 +249,7 @@ def test_every_reader_survives_every_damaged_value(
         readers["lead"] = lambda: asyncio.run(lead(url, namespace))
         restore()
         keys = [key for key in sorted(redis.keys()) if not NOT_RECORDS.search(key)]
-        faults = find_faults(redis, readers, damages(redis, keys))
+        faults = find_faults(redis, readers, damages(redis, keys)[::STRIDE])
 
     assert len(keys) > 50
     assert not faults, faults

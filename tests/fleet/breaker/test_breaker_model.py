@@ -27,6 +27,7 @@ from tests.fleet.breaker.breaker_helpers import (
     still_window,
 )
 from tests.fleet.breaker.breaker_model import Model
+from tests.forms import by_form
 from tests.work.shard_client import ShardClient
 
 FEW = st.integers(0, 4)
@@ -128,5 +129,8 @@ def test_a_breaker_behaves_like_the_model(shard: ShardClient) -> None:
     machine = type("BreakerMachineHere", (BreakerMachine,), {"shard": shard})
 
     run_state_machine_as_test(
-        machine, settings=settings(max_examples=60, stateful_step_count=40, deadline=None)
+        machine,
+        settings=settings(
+            max_examples=by_form(short=20, long=60), stateful_step_count=40, deadline=None
+        ),
     )

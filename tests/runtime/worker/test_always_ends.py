@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from coordq import connect
+from tests.forms import by_form
 from tests.runtime.process_tree import ProcessTree
 from tests.runtime.spawner_process import GROUP, SpawnerProcess
 from tests.runtime.supervisor_process import SupervisorProcess
@@ -75,7 +76,7 @@ async def job() -> None:
         await asyncio.sleep(3600)
 """
 # what the child does, what happens to Redis, and the signal
-STATES = [
+ALL_STATES = [
     "log-full up term",
     "holding-gil up kill-parent",
     "blocking killed term",
@@ -92,6 +93,8 @@ STATES = [
     "connecting killed term",
     "running up term-child",
 ]
+STATES = by_form(short=ALL_STATES[:5], long=ALL_STATES)
+"""The first five have each signal, and each state of Redis."""
 UNREAD_LOG = """
 import os, sys
 reading, writing = os.pipe()

@@ -27,6 +27,7 @@ from coordq.work.approvals_and_signals import resolve_approval
 from coordq.work.enqueue import EnqueueResult
 from coordq.work.finish import LETTERS, TaskOutcome
 from coordq.work.task import TERMINAL, TaskState
+from tests.forms import by_form
 from tests.servers import Server
 from tests.work.consistency.queue_model import QUEUES, ModelMachine, TaskModel
 from tests.work.shard_client import claim_request, error_body, task_request
@@ -337,7 +338,7 @@ def test_the_queue_agrees_with_its_model(server_url: str) -> None:
     run_state_machine_as_test(
         machine,
         settings=settings(
-            max_examples=60,
+            max_examples=by_form(short=20, long=60),
             stateful_step_count=40,
             deadline=None,
             derandomize=True,

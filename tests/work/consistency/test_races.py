@@ -15,10 +15,11 @@ from coordq.work.enqueue import enqueue
 from coordq.work.finish import TaskOutcome
 from coordq.work.queries import list_tasks
 from coordq.work.task import TaskState
+from tests.forms import by_form
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
 
-TASKS = 10_000
+TASKS = by_form(short=3_000, long=10_000)
 PROCESSES = 4
 _SPAWN = multiprocessing.get_context("spawn")
 
@@ -81,7 +82,7 @@ def claim_all(shard: ShardClient, number: int) -> Report:
     return {"claims": [(each.id, each.fence) for each in taken]}
 
 
-def test_ten_thousand_tasks_are_each_claimed_once(shard: ShardClient, redis_url: str) -> None:
+def test_thousands_of_tasks_are_each_claimed_once(shard: ShardClient, redis_url: str) -> None:
     """No fence is given out twice."""
     ids = enqueue_in_batches(shard, TASKS)
 

@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from coordq.engine import scripts
 from coordq.work.flow.condition_parser import parse
+from tests.forms import by_form
 from tests.work.flow.condition_eval import evaluate
 
 LONGEST = 8192
@@ -70,7 +71,7 @@ def ask_redis(redis_url: str) -> Iterator[Ask]:
         yield lambda tree, result: script(args=[tree, result]) == 1
 
 
-@settings(max_examples=1500)
+@settings(max_examples=by_form(short=500, long=1500))
 @given(tree=TREES, result=RESULTS)
 @example(tree=["==", True, 1], result=None)
 @example(tree=["==", ["get", "a"], None], result={})

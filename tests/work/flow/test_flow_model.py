@@ -14,6 +14,7 @@ from coordq.work.cancel import cancel_task
 from coordq.work.claim import Claim
 from coordq.work.flow import store
 from coordq.work.flow.plan import OUTCOMES, POLICIES, FlowPlan, PlannedStep
+from tests.forms import by_form
 from tests.work.flow.flow_model import FlowModel
 from tests.work.flow_client import FlowClient, after, plan, step
 from tests.work.shard_client import ShardClient
@@ -86,7 +87,9 @@ def check_order(submitted: FlowPlan, said: list[tuple[str, str]]) -> None:
 
 
 @settings(
-    max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=by_form(short=20, long=60),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(case=flows_with_outcomes(), seed=st.integers(0, 1000))
 def test_flows_end_like_the_model(engine: Engine, case: tuple[FlowPlan, Ends], seed: int) -> None:
@@ -108,7 +111,9 @@ def test_flows_end_like_the_model(engine: Engine, case: tuple[FlowPlan, Ends], s
 
 
 @settings(
-    max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=by_form(short=15, long=40),
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(case=flows_with_outcomes(), seed=st.integers(0, 1000))
 def test_every_task_ends_after_cancels_and_retries(

@@ -21,6 +21,7 @@ from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome
 from coordq.work.limits import store
 from coordq.work.task import TaskState
+from tests.forms import by_form
 from tests.work.audit.planted_errors import run_audit
 from tests.work.limit_helpers import get_limit, pass_time
 from tests.work.limit_helpers import set_limit as allow
@@ -185,7 +186,7 @@ def test_limits_hold_in_any_order_of_events(redis_url: str) -> None:
     run_state_machine_as_test(
         Here,
         settings=settings(
-            max_examples=40,
+            max_examples=by_form(short=15, long=40),
             stateful_step_count=30,
             deadline=None,
             suppress_health_check=list(HealthCheck),

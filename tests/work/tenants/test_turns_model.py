@@ -17,6 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from coordq.engine.sync_engine import open_engine
 from coordq.work import tenants
+from tests.forms import by_form
 from tests.work.shard_client import ShardClient, task_requests
 
 NAMES = ("a", "b", "c", "d", "Z")
@@ -133,7 +134,7 @@ def test_turns_agree_with_the_model(redis_url: str) -> None:
     run_state_machine_as_test(
         machine,
         settings=settings(
-            max_examples=100,
+            max_examples=by_form(short=30, long=100),
             stateful_step_count=30,
             deadline=None,
             derandomize=True,
