@@ -40,6 +40,14 @@ def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
     Raises JobNotWanted; UnreadableJob if RQ cannot even record a failure; RedisError.
     """
     try:
+        return _load_job(queue, claim, args)
+    except JobNotWanted:
+        _free_missed_slot(queue, args.job)
+        raise
+
+
+def _load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
+    try:
         job = queue.job_class.fetch(args.job, queue.connection, queue.serializer)
         if job.id != args.job:
             raise ValueError("its id has a colon")  # noqa: TRY301 - one of many ways to be unreadable
@@ -151,6 +159,24 @@ def enqueue_missed_dependents(queue: Queue, job_id: str) -> None:
             queue.ready_job_registry.cleanup()
     except Exception as error:  # noqa: BLE001 - one damaged job must not end the worker
         _log.warning("job %s: its dependents could not be enqueued: %r", job_id, error)
+    _free_missed_slot(queue, job_id)
+
+
+def _free_missed_slot(queue: Queue, job_id: str) -> None:
+    """Free the slot in a rate limit that a killed run has kept, unless the job still needs it."""
+    try:
+        from rq.rate_limit import RateLimitRegistry
+    except ImportError:  # rq 2 has no rate limits
+        return
+    try:
+        job = queue.fetch_job(job_id)
+        if job is None:  # nothing says which limit it had
+            for limit in RateLimitRegistry.all(queue.connection):
+                limit.cleanup()
+        elif job.has_rate_limit:
+            RateLimitRegistry.from_job(job).cleanup()
+    except Exception as error:  # noqa: BLE001 - RQ's maintenance tries again
+        _log.warning("job %s: its slot in a rate limit could not be freed: %r", job_id, error)
 
 
 def _raising(error: Exception) -> Callable[[], Any]:

@@ -149,3 +149,21 @@ def saves_and_dies(job: Job, connection: Any, *_: Any) -> None:
     job.save()
     if connection.incr(f"deaths:{job.id}") == 1:
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+class HorseDiesAfterCommit(rq.Worker):
+    """Kills the horse right after the commit, once; with the key `kill-child` its child too."""
+
+    def cleanup_execution(self, job: Job, pipeline: Any, *args: Any, **kwargs: Any) -> None:
+        super().cleanup_execution(job, pipeline, *args, **kwargs)
+        execute = pipeline.execute
+
+        def execute_and_die() -> Any:
+            replies = execute()
+            if self.connection.incr("deaths") == 1:
+                if self.connection.exists("kill-child"):
+                    os.kill(os.getppid(), signal.SIGKILL)
+                os.kill(os.getpid(), signal.SIGKILL)
+            return replies
+
+        pipeline.execute = execute_and_die
