@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from rq import Queue, defaults
+from rq import Queue
 from rq.suspension import WORKERS_SUSPENDED
 
 from coordq import clock
@@ -30,13 +30,14 @@ from coordq.runtime.executor.time_accounting import TimeAccounting
 from coordq.runtime.worker.agent_counters import AgentCounterTable
 from coordq.runtime.worker.settings import CLAIMANTS
 from coordq.runtime.worker.shared_claim_table import CounterField, SharedClaimTable
+from coordq.settings import rq_key_prefix
 from coordq.work import rq_jobs
 from coordq.work.claim import Claim
 from coordq.work.heartbeat import release
 from coordq.work.rq_jobs import TASK_NAME, RQClaimResult, RQQueueKeys
 
 AGENT_NAME: Final = "rq"
-KEY_PREFIX: Final[str] = getattr(defaults, "RQ_KEY_PREFIX", "rq")  # rq 2 has no such setting
+KEY_PREFIX: Final = rq_key_prefix()
 RETRY_S: Final = 0.3
 OUTCOME_TTL_S: Final = 30 * 86_400
 """For the outcome of a task that was purged before a worker could end it."""

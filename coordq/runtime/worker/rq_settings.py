@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from importlib import metadata
+from importlib import import_module, metadata
 from typing import Any, Final
 
 from coordq.errors import InvalidOption, InvalidSetting
 from coordq.runtime.setting_ranges import check_range
+from coordq.settings import rq_key_prefix
 from coordq.work.spec import MAX_CRASHES
 
 ATTEMPTS_MAX: Final = 100
@@ -52,7 +53,7 @@ class RQSettings:
 
 
 def check_rq_installed() -> None:
-    """Raise InvalidSetting unless rq 2.12 or a later 2.x or 3.x is installed."""
+    """Raise InvalidSetting unless rq>=2.12,<4 is installed, and follows RQ_KEY_PREFIX."""
     try:
         version = metadata.version("rq")
     except metadata.PackageNotFoundError:
@@ -61,4 +62,19 @@ def check_rq_installed() -> None:
     if not (2, 12) <= numbers < (4,):
         raise InvalidSetting(
             f"rq {version} is installed, and coordq needs rq>=2.12,<4: pip install 'coordq[rq]'."
+        )
+    if rq_key_prefix() != "rq":  # only then is it worth importing rq into a worker's parent
+        _check_key_prefix(version)
+
+
+def _check_key_prefix(version: str) -> None:
+    """`coordq why`, `list` and `top` have no rq to ask, so the variable must be true."""
+    try:
+        used = getattr(import_module("rq.defaults"), "RQ_KEY_PREFIX", "rq")
+    except ValueError as error:
+        raise InvalidSetting(f"{error}.") from None
+    if used != rq_key_prefix():
+        raise InvalidSetting(
+            f"RQ_KEY_PREFIX is {rq_key_prefix()!r}, but rq {version} ignores it, and its keys "
+            f"begin with {used!r}. Unset the variable, or use rq 3 here and in the producers."
         )
