@@ -19,6 +19,7 @@ from rq.serializers import JSONSerializer
 from rq.suspension import suspend
 
 import coordq
+from coordq.engine import keys as coordq_keys
 from coordq.ids import new_id
 from coordq.interfaces.views.live import TerminalDashboard
 from coordq.work.heartbeat import release
@@ -265,3 +266,19 @@ def test_the_commands_honour_the_prefix_and_need_no_rq(queue: Queue, rq_server: 
         command = [sys.executable, "-c", code, "--url", rq_server.url, *words]
         output = subprocess.check_output(command, env=os.environ | {"RQ_KEY_PREFIX": "shop"})
         assert expected in output.decode()
+
+
+def test_top_shows_a_worker_as_busy_from_its_next_heartbeat(
+    shell: Shell, queue: Queue, new_worker: NewWorker
+) -> None:
+    """Other counters are sent with every third one only."""
+    new_worker()
+    wait_for_run(queue.enqueue("jobs.gated"))
+    seconds, micros = queue.connection.time()
+    later_ms = seconds * 1000 + micros // 1000 + 500  # not a beat that was already on its way
+
+    workers = coordq_keys.workers(coordq_keys.root("main", 0))
+    wait_until(lambda: queue.connection.zcount(workers, later_ms, "+inf"), what="a heartbeat")
+
+    header, row = (line.split("\t") for line in shell("top").stdout.splitlines()[-2:])
+    assert row[header.index("busy")] == "1"

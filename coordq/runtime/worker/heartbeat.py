@@ -74,13 +74,13 @@ class Heartbeat:
         """How often the worker has joined the fleet: once more each time it was declared dead."""
         self.lost = 0
         """How many claims were taken from it."""
-        self.has_expired_leases = False
-        """Whether the last full beat on shard 0, which holds RQ's jobs, found an expired lease."""
+        self._found_expired = [False] * engine.shards
         self._sent_info: dict[int, bytes] = {}
         """By shard, like the next four: the info that Redis has."""
         self._status: dict[int, dict[str, Any]] = {}
         self._joined_as: dict[int, int] = {}
         self._lost_claims: dict[int, set[str]] = {}
+        self._sent_busy = [False] * engine.shards
         self._confirmed_ns = [0] * engine.shards
         self._outages = [
             OutageLog(_log, where=f" (shard {shard})", meanwhile="running tasks go on")
@@ -92,6 +92,11 @@ class Heartbeat:
         ]
         self._requested = [asyncio.Event() for _ in range(engine.shards)]
         self._timeout_s = max(1.0, settings.lease_s / 3)
+
+    @property
+    def has_expired_leases(self) -> bool:
+        """Whether the last full beat on any shard found an expired lease."""
+        return any(self._found_expired)
 
     def silent_s(self) -> float:
         """For how long the shard that is silent longest has been so; infinite before `join`."""
@@ -162,7 +167,8 @@ class Heartbeat:
         facts = self._info()
         if _status_in(facts) != self._status.get(shard):
             return False
-        detailed = kind is BeatKind.CHECK
+        is_busy = bool(facts.get("running"))  # or `coordq top` is wrong for three beats
+        detailed = kind is BeatKind.CHECK or is_busy != self._sent_busy[shard]
         info = _encoded(facts) if detailed else b""
         news = info if info != self._sent_info.get(shard) else b""
         members = tuple(claim.member for _, claim in claims)
@@ -177,6 +183,7 @@ class Heartbeat:
             return False
         if reply.detailed:
             self._sent_info[shard], schedule.expiry_s = info, _expiry(reply.lease_expires_in_ms)
+            self._sent_busy[shard] = is_busy
             schedule.record_check(sent_s=began, received_s=replied_s, now_ms=reply.now_ms)
         else:
             schedule.record_keep_alive(sent_s=began)
@@ -219,11 +226,11 @@ class Heartbeat:
             self._worker, members, news, self._settings.lease_ms, may_join=joins
         )
         reply = await connection.run(heartbeat(shard, request))
-        if shard == 0:
-            self.has_expired_leases = reply.has_expired_leases
+        self._found_expired[shard] = reply.has_expired_leases
         if reply.known:
             self._sent_info[shard], self._joined_as[shard] = info, incarnation
             self._status[shard] = _status_in(facts)
+            self._sent_busy[shard] = bool(facts.get("running"))
         else:
             self._rejoin_fleet(shard)
         return reply

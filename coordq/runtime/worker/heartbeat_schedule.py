@@ -3,7 +3,8 @@
 A full beat is the script `work/heartbeat`: it reports everything, and returns all news. A script
 costs Redis much more than plain commands. So what every beat must say, that the worker is alive and
 keeps these claims, is said by plain commands: a brief beat. Every third beat is also a check: it
-reports the counters, and learns whether there is anything that needs a full beat.
+reports the counters, and learns whether there is anything that needs a full beat. So is the first
+beat after the worker has become busy or idle.
 
 Plain commands must name a moment by Redis's clock before they can ask for it. The answers to full
 and checking beats contain the time of Redis, and the worker counts on from there. The result is

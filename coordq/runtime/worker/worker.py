@@ -205,13 +205,13 @@ class Worker:
         self._on_change()
 
     def _end_burst(self) -> None:
-        """Drain, unless RQ's jobs of a dead worker are about to become ready again.
+        """Drain, unless the tasks of a dead worker are about to become ready again.
 
         If no other worker is alive, expired leases are taken back only one lease after the start.
         """
         settings = self._settings
         is_new = clock.now_ms() - self._started_ms < 3 * settings.lease_ms
-        if settings.rq and is_new and self._heartbeat.has_expired_leases:
+        if is_new and self._heartbeat.has_expired_leases:
             self._heartbeat.beat_now()
             asyncio.get_running_loop().call_later(
                 settings.beat_s, lambda: self._burst.restart(self._child_pool.children)

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from pathlib import Path
 
+import pytest
+import redis
+
 from coordq.client.client import Client
-from tests.runtime.worker_process import WorkerProcess
+from coordq.engine import keys
+from coordq.ids import shard_of
+from tests.runtime.worker_process import WorkerProcess, started
+from tests.waiting import wait_until
 
 AGENT = """
 from coordq.work.handlers.agent import Agent
@@ -64,3 +72,24 @@ def test_burst_waits_for_children_but_not_for_approvals_or_delays(
     assert burst(tmp_path, redis_url, client) == 0
     assert ask.get().state == "succeeded"
     assert later.get().state == "suspended"
+
+
+@pytest.mark.skipif(not os.environ.get("FULL_SUITES"), reason="slow: set FULL_SUITES=1")
+def test_burst_runs_the_task_of_the_last_worker_that_died(
+    tmp_path: Path, redis_url: str, client: Client
+) -> None:
+    """With no worker alive an expired lease comes back late, since Redis may have been away."""
+    gate, settings = tmp_path / "gate", {"beat_s": 1.0, "lease_s": 6.0}  # longer than a start takes
+    task = client.tasks.enqueue("gated", {"path": str(gate)})
+    with WorkerProcess(tmp_path, redis_url, client.namespace, **settings) as worker:
+        wait_until(lambda: started(gate), what="the first run")
+        worker.signal_all(signal.SIGKILL)
+    gate.touch()
+    leases = keys.lease(keys.root(client.namespace, shard_of(task.id)))
+    with redis.Redis.from_url(redis_url) as plain:
+        wait_until(lambda: plain.zcount(leases, 0, plain.time()[0] * 1000), what="the lease's end")
+
+    with WorkerProcess(tmp_path, redis_url, client.namespace, burst=True, **settings) as worker:
+        assert worker.wait() == 0
+
+    assert task.get().state == "succeeded"
