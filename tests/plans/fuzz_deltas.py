@@ -41,7 +41,7 @@ def attack(seed: int) -> int:
     """Returns whether the delta was refused. In both cases ada and bob must be able to go on."""
     random, (ada, bob), eve = Random(seed), pair(), new_replica("eve")
     eve.merge([ada.full_delta()])
-    eve.plan["docs"].update(description="one 2", status="x")
+    eve.plan["docs"].update(status="x", **{"description" if seed % 2 else "title": "one 2"})
     (delta,) = send(eve)
     body = bytearray(delta[10:])
     assert loro_checksum(bytes(body)) == delta[6:10]

@@ -222,12 +222,6 @@ def repeat_fields_blindly(generation: PlanGeneration, own: rebase.OwnEdit) -> An
     return own.edit if blind else rebase.repeated(generation, own)
 
 
-def clock_without_causes(
-    document: Any, position: Any = None, real: Any = LoroDocument.clock
-) -> Any:
-    return {} if position else real(document)
-
-
 BUGS = {
     "repeats what has arrived": (PlanGeneration, "has_edit", lambda *_: False),
     "repeats nothing": (PlanGeneration, "has_edit", lambda *_: True),
@@ -235,7 +229,7 @@ BUGS = {
     "orders by arrival": (item_state, "insort", lambda history, one, **_: history.append(one)),
     "finds no conflict": (LostWrites, "_concurrent", lambda *_: ()),
     "reports again": (Replica, "take_conflicts", Replica.conflicts),
-    "sees no causes": (LoroDocument, "clock", clock_without_causes),
+    "sees no causes": (LoroDocument, "has_seen", lambda *_: False),
 }
 
 

@@ -9,7 +9,6 @@ from typing import Final
 from coordq.state.plans.edits import both_from_tasks, hash_of, shortened, to_json
 from coordq.state.plans.generation import PlanGeneration
 from coordq.state.plans.item_state import AppliedWrite
-from coordq.state.plans.loro_document import Clock
 from coordq.state.plans.records import PlanConflict
 
 KEPT_BYTES: Final = 256 * 1024
@@ -34,6 +33,8 @@ class LostWrites:
         self._pairs: dict[_WriteKey, tuple[AppliedWrite, AppliedWrite]] = {}
         """Each lost write, with the last of the writes that it lost against."""
         self._new: list[_WriteKey] = []
+        self._of_others: list[_WriteKey] = []
+        """Found, but left for later: this replica has made neither write."""
         self._new_in_snapshot = generation.base.conflicts
 
     def all(self) -> list[PlanConflict]:
@@ -59,11 +60,17 @@ class LostWrites:
         self._check(own_items=own_items)
         taken, keys = list(self._new_in_snapshot), self._new
         self._new_in_snapshot, self._new = [], []
+        if not own_items:
+            keys, self._of_others = [*self._of_others, *keys], []
+        peer = self._generation.document.peer
         for key in keys:
-            if any(is_unsent(one.edit) for one in self._pairs[key]):
+            lost, kept = self._pairs[key]
+            if own_items and peer not in (lost.position.peer, kept.position.peer):
+                self._of_others.append(key)
+            elif is_unsent(lost.edit) or is_unsent(kept.edit):
                 self._new.append(key)
             else:
-                taken.append(_conflict(*self._pairs[key]))
+                taken.append(_conflict(lost, kept))
         return taken
 
     def _check(self, *, own_items: bool = False) -> None:
@@ -97,12 +104,11 @@ class LostWrites:
             by_peer.setdefault(new.position.peer, []).append(new)
 
     def _concurrent(self, new: AppliedWrite, rivals: list[_ByPeer]) -> Iterator[AppliedWrite]:
-        seen: Clock = {}
+        has_seen = self._generation.document.has_seen
         for by_peer in rivals:
             for peer in by_peer.keys() - {new.position.peer}:
-                seen = seen or self._generation.document.clock(new.position)
                 for old in reversed(by_peer[peer]):
-                    if old.position.counter < seen.get(peer, 0):
+                    if has_seen(new.position, old.position):
                         break
                     if self._window_ms is None or abs(old.at_ms - new.at_ms) <= self._window_ms:
                         yield old

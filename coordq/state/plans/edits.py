@@ -24,7 +24,6 @@ TIME_MAX_MS: Final = 2**47
 PRIORITIES: Final = ("critical", "high", "normal", "low")
 SHARED_KINDS: Final = ("register", "map", "set", "counter")
 _SHOWN_MAX: Final = 4096
-_SHORT_EDIT: Final = 500
 
 to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
 """Canonical JSON. It also tells 1, 1.0 and True apart, which `==` does not."""
@@ -83,17 +82,9 @@ class PlanEdit(NamedTuple):
 
 def read_edit(text: Any) -> PlanEdit:
     """Parses `PlanEdit.text`. Raises ValueError or TypeError if coordq did not write it."""
-    return _read_short_edit(text) if len(text) <= _SHORT_EDIT else _read_edit(text)
-
-
-def _read_edit(text: str) -> PlanEdit:
     writer, number, by, at_ms, *writes = from_json(text)
     check_origin(writer, number, by, at_ms)
     return PlanEdit(writer, number, by, at_ms, [check_write(FieldWrite(*one)) for one in writes])
-
-
-_read_short_edit: Final = lru_cache(maxsize=1024)(_read_edit)
-"""The replicas of a process receive the same edits, and none changes them."""
 
 
 def check_origin(writer: str, number: int, by: str, at_ms: int) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordq.causal_clock import CausalRelation
 from coordq.state.plans.edit_order import compare_trimmed, extended_order
@@ -18,6 +19,32 @@ from coordq.stored_data import log_unreadable
 WRITERS_KEPT: Final = 4096
 """A snapshot knows the last edit of so many writers, and of all since the snapshot before it."""
 _CHECKSUM_BYTES: Final = 6
+_SHORT_EDIT: Final = 500
+
+
+class _PlacedEdit(NamedTuple):
+    """An edit with its place in the log."""
+
+    position: EditPosition
+    id: str
+    writer: str
+    number: int
+    writes: list[AppliedWrite]
+
+
+def _placed(position: EditPosition, edit: PlanEdit) -> _PlacedEdit:
+    writer, number, by, at_ms, writes = edit
+    edit_id = edit.id
+    applied = [AppliedWrite(position, write, edit_id, by, at_ms) for write in writes]
+    return _PlacedEdit(position, edit_id, writer, number, applied)
+
+
+def _read(position: EditPosition, text: str) -> _PlacedEdit:
+    return _placed(position, read_edit(text))
+
+
+_read_short: Final = lru_cache(maxsize=1024)(_read)
+"""The replicas of a process receive the same edits, and none changes them."""
 
 
 class PlanGeneration:
@@ -33,10 +60,10 @@ class PlanGeneration:
         self.positions: dict[str, EditPosition] = {}
         self.next_counter = 0
         self._items: dict[str, ItemState] = {}
-        self._base_hashes: dict[str, int] = {}
-        """For each item that has changed, its hash in the snapshot."""
+        self._changed: dict[str, ItemState] = {}
+        """For each item that has changed, its values in the snapshot."""
         self._unapplied: dict[str, list[AppliedWrite]] = {}
-        """Writes wait here until their item is used: parsing and hashing it costs the most."""
+        """Writes wait here until their item is used: parsing it costs the most."""
         self._created: dict[str, EditPosition] = {}
 
     def item(self, name: str) -> ItemState:
@@ -53,9 +80,9 @@ class PlanGeneration:
         return self._items.get(name) or ItemState(name)
 
     def _item_to_change(self, name: str) -> ItemState:
-        if name not in self._base_hashes:
+        if name not in self._changed:
             self._items[name] = self._parsed(name)
-            self._base_hashes[name] = self._items[name].content_hash()
+            self._changed[name] = self._items[name].copy_values()
         for applied in self._unapplied.pop(name, ()):
             self._items[name].apply(applied)
         return self._items[name]
@@ -78,8 +105,14 @@ class PlanGeneration:
     def digest(self) -> int:
         """The sum of the hashes of all items, so that only changed ones are hashed again."""
         self._apply_all()
-        changed = (self._items[one].content_hash() - old for one, old in self._base_hashes.items())
-        return (self.base.digest + sum(changed)) % (1 << 128)
+        unchanged = len(self.base.lines) - len(self._changed) + len(self._created)
+        if unchanged < len(self._changed) // 4:  # quicker than to hash the changed ones twice
+            rest = sum(
+                self._parsed(one).content_hash() for one in self.base.lines - self._changed.keys()
+            )
+        else:
+            rest = self.base.digest - sum(old.content_hash() for old in self._changed.values())
+        return (rest + sum(self._items[one].content_hash() for one in self._changed)) % (1 << 128)
 
     def commit(self, edit: PlanEdit, text: str) -> None:
         """Makes a valid edit of this replica. text: its JSON."""
@@ -89,7 +122,7 @@ class PlanGeneration:
                 self._item_to_change(write.item).set_text(merged)
         position = self.document.commit(text, self.next_counter)
         self.next_counter = position.counter + 1
-        self._apply(position, edit)
+        self._apply(_placed(position, edit))
 
     def delta(self, since: Clock, until: Clock | None = None) -> bytes:
         """The edits between two clocks, with a checksum that only fits this snapshot."""
@@ -108,40 +141,40 @@ class PlanGeneration:
         for edits, _ in batches:
             for position, text in edits:
                 try:
-                    edit = read_edit(text)
+                    read = _read_short if len(text) <= _SHORT_EDIT else _read
+                    placed = read(position, text)
                 except (ValueError, TypeError):
                     refused += 1
                 else:
-                    self._apply(position, edit)
+                    self._apply(placed)
         for name in {name for batch in batches for name in batch.texts}:
             self._item_to_change(name).set_text(self.document.text(name))
         return refused + len(parts) - len(intact)
 
-    def _apply(self, position: EditPosition, edit: PlanEdit) -> None:
-        edit_id = edit.id
+    def _apply(self, edit: _PlacedEdit) -> None:
+        position, edit_id, writer, number, writes = edit
         self.positions[edit_id] = position
-        latest = edit.number, self.base.generation
-        if latest >= self.writers.get(edit.writer, latest):
-            self.writers[edit.writer] = latest
-        for write in edit.writes:
-            if write.action == "splice" and edit.writes[0].field == "exists":
-                self._note_first_text(position, write)
-            applied = AppliedWrite(position, write, edit_id, edit.by, edit.at_ms)
-            self._unapplied.setdefault(write.item, []).append(applied)
+        latest = number, self.base.generation
+        if latest >= self.writers.get(writer, latest):
+            self.writers[writer] = latest
+        for applied in writes:
+            item, field, action, _, _ = applied.write
+            if action == "splice" and writes[0].write.field == "exists":
+                self._note_first_text(position, applied.write)
+            self._unapplied.setdefault(item, []).append(applied)
             self.log.append(applied)
-            if write.item not in self.base.lines:
-                self._created[write.item] = min(position, self._created.get(write.item, position))
-            if write.field.startswith("reads."):
-                self.readers.add(write.item)
+            if item not in self.base.lines:
+                self._created[item] = min(position, self._created.get(item, position))
+            if field.startswith("reads."):
+                self.readers.add(item)
 
     def _note_first_text(self, position: EditPosition, write: FieldWrite) -> None:
         """Notes the description of an added item, if its writer knew no earlier item of that id."""
         history = self.item(write.item).history
         earlier = [one.position for one in history if one.position < position]
-        seen = self.document.clock(position) if earlier else {}
         match write.value:
             case [[0, 0, str(text)]] if text and write.item not in self.base.lines:
-                if all(seen.get(one.peer, 0) <= one.counter for one in earlier):
+                if not any(self.document.has_seen(position, one) for one in earlier):
                     self.document.note_first_text(write.item, text, position)
 
     def compare(self, one: str, other: str) -> CausalRelation:
@@ -154,7 +187,7 @@ class PlanGeneration:
             before = int(number) < int(other_number)
         elif first and second:
             earlier, later = sorted((first, second))
-            if self.document.clock(later).get(earlier.peer, 0) <= earlier.counter:
+            if not self.document.has_seen(later, earlier):
                 return CausalRelation.CONCURRENT
             before = first < second
         elif not (self.has_edit(one) and self.has_edit(other)):
@@ -178,7 +211,7 @@ class PlanGeneration:
         """The start of the next generation, without removed items and most of the history."""
         lines = {}
         for name in self.names():
-            if name not in self._base_hashes:
+            if name not in self._changed:
                 lines[name] = self.base.lines[name]
             elif self._items[name].content_hash():
                 lines[name] = self._items[name].line()

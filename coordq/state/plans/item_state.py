@@ -132,6 +132,13 @@ class ItemState:
             self._hash = int(hash_of(self.name, content, size=16), 16) if filled else 0
         return self._hash
 
+    def copy_values(self) -> ItemState:
+        """A state with the same values, and without history."""
+        copy = ItemState(self.name)
+        copy.registers, copy.labels = self.registers.copy(), self.labels.copy()
+        copy.counters, copy.text, copy._hash = self.counters.copy(), self.text, self._hash
+        return copy
+
     def set_text(self, text: str) -> None:
         """Takes the description as loro has merged it."""
         self.text, self._hash = text, None
@@ -140,8 +147,13 @@ class ItemState:
         """Applies a write whose predecessors have been applied."""
         self._hash = None
         insort(self.history, applied, key=_POSITION)
-        if applied.position < self._removed:
-            return
+        position, write, _, _, _ = applied
+        if self._removed is IN_SNAPSHOT and write.field != "exists":
+            self._merge(applied)  # the usual case
+        elif position >= self._removed:
+            self._apply_around_removal(applied)
+
+    def _apply_around_removal(self, applied: AppliedWrite) -> None:
         if applied.write.removes_item:
             self._removed = applied.position
         elif applied.write.field != "exists" or self._removed == IN_SNAPSHOT:

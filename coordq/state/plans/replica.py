@@ -321,7 +321,7 @@ class Replica:
     def take_conflicts(self, *, own_items: bool = False) -> list[PlanConflict]:
         """The conflicts that this replica has not returned before.
 
-        own_items: saves time by leaving lost writes to items that it has not edited for later.
+        own_items: saves time by leaving lost writes in which it had no part for later.
         """
         with self.lock:
             self._collect_conflicts(own_items=own_items)

@@ -78,12 +78,12 @@ def read_snapshot(data: bytes | None) -> PlanSnapshot:
 
 def _unpack(data: bytes) -> PlanSnapshot:
     stream = zlib.decompressobj()
-    first, _, rest = stream.decompress(data, _UNPACKED_MAX).partition(b"\n")
-    header = check_shape(read_json(first), _HEADER)
+    whole = stream.decompress(data, _UNPACKED_MAX)
+    header = check_shape(read_json(whole[: whole.index(b"\n")]), _HEADER)
     if not stream.eof or not is_json(header, 64):
         raise ValueError("it is incomplete, too large or not valid JSON")
     names = header["names"].split()
-    *lines, order, texts = rest.split(b"\n", len(names) + 1)
+    _, *lines, order, texts = whole.split(b"\n", len(names) + 2)
     return PlanSnapshot(
         id=blake2b(data, digest_size=16).digest(),
         generation=header["generation"],
