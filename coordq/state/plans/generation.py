@@ -105,11 +105,10 @@ class PlanGeneration:
     def digest(self) -> int:
         """The sum of the hashes of all items, so that only changed ones are hashed again."""
         self._apply_all()
-        unchanged = len(self.base.lines) - len(self._changed) + len(self._created)
-        if unchanged < len(self._changed) // 4:  # quicker than to hash the changed ones twice
-            rest = sum(
-                self._parsed(one).content_hash() for one in self.base.lines - self._changed.keys()
-            )
+        unchanged_count = len(self.base.lines) - len(self._changed) + len(self._created)
+        if unchanged_count < len(self._changed) // 4:  # quicker than to hash the changed ones twice
+            unchanged = self.base.lines.keys() - self._changed.keys()
+            rest = sum(self._parsed(one).content_hash() for one in unchanged)
         else:
             rest = self.base.digest - sum(old.content_hash() for old in self._changed.values())
         return (rest + sum(self._items[one].content_hash() for one in self._changed)) % (1 << 128)
