@@ -5,8 +5,9 @@ from __future__ import annotations
 import mmap
 import os
 import selectors
-from collections.abc import Collection
-from contextlib import suppress
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from inspect import signature
 from typing import Any, Final
 
@@ -56,52 +57,64 @@ def _unusable(shown: str) -> InvalidSetting:
 
 
 class ForkReadyPool(redis.ConnectionPool):
-    """Keeps one connection open for forks that run one after the other, so none has to connect.
+    """Keeps a spare connection open for forks that run one after the other.
 
-    A fork marks it in shared memory for as long as it has it out of the pool. One that ends then
-    may leave a reply unread, a subscription or a transaction, so the next gets a new connection.
+    A fork gets it only within `using_spare`, so no job can leave its state on it. A byte of shared
+    memory says whether the fork has left it open, with every reply read.
     """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         self._spare: Any = super().make_connection()
-        self._lent: Any = None
+        self._socket: object = None
+        """That of the spare at the fork."""
+        self._user: tuple[int, int] | None = None
+        """The process and the thread that may take the spare."""
+        self._is_taken = False
         self._is_clean = mmap.mmap(-1, 1)
         self._fresh_until = 0.0
 
-    def before_fork(self, *, reuse: bool) -> None:
-        """Open the connection anew, unless it may be reused, is clean and has not been idle."""
+    def before_fork(self) -> None:
+        """Open the spare anew, unless it is clean and was used a short time ago."""
         if isinstance(self._spare, redis.SSLConnection):
             return  # the state of TLS is in the process
-        if not (reuse and self._is_clean[0] and clock.monotonic() < self._fresh_until):
+        if not (self._is_clean[0] and clock.monotonic() < self._fresh_until):
             self._spare.disconnect()
-            with suppress(RedisError):  # the fork tries again
+            with suppress(RedisError):  # the fork then does without it
                 self._spare.connect()
+        self._socket = self._spare._sock  # noqa: SLF001 - nothing public tells of a reconnection
         self._fresh_until = clock.monotonic() + REUSE_WITHIN_S
         self._is_clean[0] = False
 
-    def make_connection(self) -> Any:
-        """A new connection. The first one of a fork is the spare."""
-        if self._spare is None or self._spare.pid == os.getpid():
-            return super().make_connection()
-        self._lent, self._spare = self._spare, None
-        self._lent.pid = os.getpid()
-        self._lent.register_connect_callback(self._on_reconnect)
-        return self._lent
-
-    def _on_reconnect(self, _connection: object) -> None:
-        self._lent, self._is_clean[0] = None, False
+    @contextmanager
+    def using_spare(self) -> Iterator[None]:
+        """In a fork: lets this thread use the spare within the block."""
+        self._user = os.getpid(), threading.get_ident()
+        try:
+            yield
+        finally:
+            self._user = None
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
-        connection = super().get_connection(*args, **options)
-        if connection is self._lent:
+        """The spare if this thread may use it and it is idle; else one of the pool."""
+        if self._user == (os.getpid(), threading.get_ident()) and not self._is_taken:
             self._is_clean[0] = False
-        return connection
+            with suppress(RedisError, OSError):  # the server has closed it
+                if self._has_same_socket() and not self._spare.can_read():
+                    self._is_taken = True
+                    return self._spare
+            self._socket = None
+        return super().get_connection(*args, **options)
 
     def release(self, connection: Any) -> None:
-        if connection is self._lent and connection.pid == os.getpid():
-            self._is_clean[0] = True
-        super().release(connection)
+        """Take a connection back. redis-py closes one whose reply it has not read."""
+        if connection is self._spare:
+            self._is_taken, self._is_clean[0] = False, self._has_same_socket()
+        else:
+            super().release(connection)
+
+    def _has_same_socket(self) -> bool:
+        return self._socket is not None and self._socket is self._spare._sock  # noqa: SLF001
 
 
 def open_rq_redis(engine: Engine, *, reply_timeout_s: float = REPLY_TIMEOUT_S) -> Redis:

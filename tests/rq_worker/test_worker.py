@@ -47,18 +47,26 @@ def test_queues_are_emptied_in_order_or_in_turn(
     assert connection.lrange("notes", 0, -1) == [letter.encode() for letter in order]
 
 
-def test_a_job_gets_the_connection_of_the_last_one_only_if_that_is_clean(
+def test_forks_reuse_a_connection_only_if_it_is_clean(new_worker: NewWorker, queue: Queue) -> None:
+    jobs = [queue.enqueue("jobs.add", number, number) for number in (0, 1, 2, 3, 4, 5)]
+
+    assert new_worker("--burst", "--rq-worker-class", "jobs.NotesItsConnection").wait() == 0
+
+    assert [result_of(job) for job in jobs] == [0, 2, 4, 6, 8, 10]
+    blocked, closed, *later = queue.connection.lrange("connections", 0, -1)
+    assert len({blocked, closed, later[0]}) == 3
+    assert len(set(later)) < len(later) == 4  # one that was idle for seconds is replaced
+
+
+def test_a_job_cannot_change_the_connection_of_the_next(
     new_worker: NewWorker, queue: Queue
 ) -> None:
-    states = ("", "subscribed", "unread", "closed", "failed", "", "", "")
-    jobs = [queue.enqueue("jobs.connection_id", leave) for leave in states]
+    queue.enqueue("jobs.leaves_another_database_selected")
+    job = queue.enqueue("jobs.flaky", 0)
 
-    assert new_worker("--burst", "-p", "1").wait() == 0
+    assert new_worker("--burst").wait() == 0
 
-    assert "ValueError" in failure_of(jobs.pop(4))
-    first, subscribed, unread, closed, *later = map(result_of, jobs)
-    assert len({subscribed, unread, closed, later[0]}) == 4
-    assert first == subscribed or len(set(later)) < 3  # one that was idle for seconds is replaced
+    assert [result.return_value for result in job.results()] == [1]
 
 
 def test_a_busy_worker_leaves_jobs_in_rq(new_worker: NewWorker, queue: Queue) -> None:

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 import threading
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final
 
 from rq import Queue, Worker
@@ -66,8 +67,6 @@ class ChildWorker(ClaimingWorker):
 
     child: RQChildMain
     _heartbeat_due = 0.0
-    _has_succeeded = False
-    """Whether the last job has. One that fails may have changed its connection, as with SELECT."""
 
     def _install_signal_handlers(self) -> None:
         signal.signal(signal.SIGTERM, lambda *_: self.child.on_term())
@@ -96,10 +95,29 @@ class ChildWorker(ClaimingWorker):
             super().set_state(state, pipeline)
 
     def fork_work_horse(self, job: Job, queue: Queue) -> None:
-        """Fork a horse that has a connection already."""
+        """Fork a horse that has a connection for RQ's records already."""
         if isinstance(pool := self.connection.connection_pool, ForkReadyPool):
-            pool.before_fork(reuse=self._has_succeeded)
+            pool.before_fork()
         super().fork_work_horse(job, queue)
+
+    def _using_spare(self) -> AbstractContextManager[None]:
+        """For RQ's records around a job. Jobs and callbacks open connections of their own."""
+        pool = self.connection.connection_pool
+        if self.is_horse and isinstance(pool, ForkReadyPool):
+            return pool.using_spare()
+        return nullcontext()
+
+    def prepare_job_execution(self, *args: Any, **kwargs: Any) -> None:
+        with self._using_spare():
+            super().prepare_job_execution(*args, **kwargs)
+
+    def handle_execution_ended(self, job: Job, queue: Queue, heartbeat_ttl: int) -> None:
+        with self._using_spare():
+            super().handle_execution_ended(job, queue, heartbeat_ttl)
+
+    def handle_job_success(self, *args: Any, **kwargs: Any) -> None:
+        with self._using_spare():
+            super().handle_job_success(*args, **kwargs)
 
     def unsubscribe(self) -> None:
         """Leaves that to the exit: RQ's way may wait a minute for redis-py's thread."""
@@ -114,8 +132,7 @@ class ChildWorker(ClaimingWorker):
         """Run a job, and log its success here: a horse must copy each page that it touches."""
         began, succeeded = clock.monotonic(), self.claims.succeeded
         super().execute_job(job, queue)
-        self._has_succeeded = self.claims.succeeded > succeeded
-        if self._has_succeeded:
+        if self.claims.succeeded > succeeded:
             _log.info("%s: Job OK (%s) in %.3f s", queue.name, job.id, clock.monotonic() - began)
         self.child.on_job_end()
 

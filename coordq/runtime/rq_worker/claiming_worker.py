@@ -12,7 +12,6 @@ import math
 import os
 import random
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -307,13 +306,15 @@ class ClaimingWorker(_RQWorker):
             super().prepare_job_execution(*args, **kwargs)
 
     def handle_execution_ended(self, job: Job, queue: Queue, heartbeat_ttl: int) -> None:
-        """Before callbacks run, wait until Redis takes writes. Raises CommitRefused."""
+        """Wait until Redis takes writes. Raises CommitRefused.
+
+        The commit is fenced too, but callbacks come before it, and so do some of RQ's writes.
+        """
         run, outage = self._run_of(job), OutageLog(_log, where=f" (job {job.id})")
         if run is not None and run.redis_failed:
             raise CommitRefused
-        only_commits = sys.exception() is None and not job.success_callback  # a commit is fenced
         while True:
-            if run is not None and not only_commits:
+            if run is not None:
                 self.claims.confirm(self.connection)
             try:
                 super().handle_execution_ended(job, queue, heartbeat_ttl)

@@ -11,8 +11,6 @@ from typing import Any
 import rq
 from rq.job import Job
 
-_open: list[object] = []
-
 
 def _job() -> Job:
     job = rq.get_current_job()
@@ -153,21 +151,24 @@ def saves_and_dies(job: Job, connection: Any, *_: Any) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def connection_id(leave: str = "") -> int:
-    """The id of its connection. leave: the state in which it leaves that behind."""
+def leaves_another_database_selected() -> None:
+    """The connection that it has changed is the first one, and not the one that commits."""
     connection = _job().connection
-    number = int(connection.client_id())
-    if leave == "subscribed":
-        _open.append(subscription := connection.pubsub())
-        subscription.subscribe("news")
-    elif leave == "unread":
-        taken = connection.connection_pool.get_connection()
-        taken.send_command("BLPOP", "nothing", 0)
-    elif leave == "closed":
-        connection.connection_pool.disconnect()
-    elif leave == "failed":
-        raise ValueError("no")
-    return number
+    with connection.pipeline() as last_back, connection.client() as first:
+        first.select(1)
+        last_back.watch("key")
+
+
+class NotesItsConnection(rq.Worker):
+    """Notes the connection of each job's records. add(0, 0) blocks it; add(1, 1) closes it."""
+
+    def prepare_job_execution(self, job: Job, *args: Any, **kwargs: Any) -> None:
+        super().prepare_job_execution(job, *args, **kwargs)
+        self.connection.rpush("connections", self.connection.client_id())
+        if job.args == (0, 0):
+            self.connection.connection_pool.get_connection().send_command("BLPOP", "nothing", 0)
+        elif job.args == (1, 1):
+            self.connection.client_kill_filter(_id=self.connection.client_id(), skipme=False)
 
 
 class HorseDiesAfterCommit(rq.Worker):
