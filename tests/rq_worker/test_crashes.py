@@ -187,6 +187,23 @@ def test_a_worker_that_lost_its_lease_commits_nothing(new_worker: NewWorker, que
     assert queue.connection.lrange("notes", 0, -1) == [b"once"]
 
 
+def test_a_horse_without_its_lease_schedules_no_retry(new_worker: NewWorker, queue: Queue) -> None:
+    """RQ writes the status of a retry outside of the transaction that has the fence."""
+    frozen = new_worker(*FAST_LEASE)
+    job = queue.enqueue("jobs.retries_late")
+    late_horse = wait_for_run(job)
+    frozen.signal_all(signal.SIGSTOP)
+    new_worker(*FAST_LEASE)
+    assert result_of(job) == 2
+
+    queue.connection.set("gate", 1)
+    wait_until(lambda: is_gone(late_horse), what="the end of the late horse")
+    frozen.signal_all(signal.SIGCONT)
+
+    assert job.get_status() == "finished"
+    assert job.id not in queue.scheduled_job_registry
+
+
 @pytest.mark.parametrize("lost", [b"rq:suspended", b"rq-outcome:"])
 def test_a_lost_reply_repeats_nothing(
     new_worker: NewWorker, queue: Queue, rq_server: Server, client: coordq.Client, lost: bytes

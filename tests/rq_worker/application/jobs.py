@@ -151,6 +151,14 @@ def saves_and_dies(job: Job, connection: Any, *_: Any) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def retries_late() -> object:
+    """Its first run waits for the key `gate`, and then asks for a retry."""
+    if _job().connection.exists(f"runs:{_job().id}"):
+        return _count_run()
+    gated()
+    return rq.Retry(max=2, interval=100)
+
+
 def leaves_another_database_selected() -> None:
     """The connection that it has changed is the first one, and not the one that commits."""
     connection = _job().connection
@@ -168,7 +176,7 @@ class NotesItsConnection(rq.Worker):
         if job.args == (0, 0):
             self.connection.connection_pool.get_connection().send_command("BLPOP", "nothing", 0)
         elif job.args == (1, 1):
-            self.connection.client_kill_filter(_id=self.connection.client_id(), skipme=False)
+            self.connection.client_kill_filter(_id=f"{self.connection.client_id()}", skipme=False)
 
 
 class HorseDiesAfterCommit(rq.Worker):
