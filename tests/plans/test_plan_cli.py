@@ -94,6 +94,7 @@ def test_conflicts_name_both_sides(shell: Shell, plan: Plan) -> None:
 
 
 def test_a_conflict_with_a_removal_says_so(shell: Shell, plan: Plan) -> None:
+    """A removal has no value, and an empty cell would look like a fault."""
     plan.go_offline()
     plan.remove("a")
     shell.line("plan", "edit", "p", "a", "--status", "done", "--me", "ada")

@@ -21,6 +21,7 @@ def plan(redis_url: str, namespace: str) -> Iterator[Plan]:
 
 
 def test_one_item_to_wait_for_needs_no_list(plan: Plan) -> None:
+    """Flows take `after=task`, so people write it here too."""
     first = plan.add("a")
 
     assert plan.add("b", after=first).after == plan.add("c", after="a").after == ["a"]

@@ -48,6 +48,7 @@ def test_queues_are_emptied_in_order_or_in_turn(
 
 
 def test_forks_reuse_a_connection_only_if_it_is_clean(new_worker: NewWorker, queue: Queue) -> None:
+    """Or a job would read the reply to a command of the one before it."""
     jobs = [queue.enqueue("jobs.add", number, number) for number in (0, 1, 2, 3, 4, 5)]
 
     assert new_worker("--burst", "--rq-worker-class", "jobs.NotesItsConnection").wait() == 0
@@ -61,6 +62,7 @@ def test_forks_reuse_a_connection_only_if_it_is_clean(new_worker: NewWorker, que
 def test_a_job_cannot_change_the_connection_of_the_next(
     new_worker: NewWorker, queue: Queue
 ) -> None:
+    """The next job would write to another database, and run twice."""
     queue.enqueue("jobs.leaves_another_database_selected")
     job = queue.enqueue("jobs.flaky", 0)
 
