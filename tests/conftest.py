@@ -85,7 +85,7 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def _takes_a_part(config: pytest.Config) -> bool:
+def _deselects_tests(config: pytest.Config) -> bool:
     """Whether this is the short form of all suites, and not a run that chooses its tests."""
     by_path = config.args_source is pytest.Config.ArgsSource.ARGS
     return not (FULL or by_path or config.option.keyword or config.option.markexpr)
@@ -94,12 +94,12 @@ def _takes_a_part(config: pytest.Config) -> bool:
 def pytest_report_header(config: pytest.Config) -> list[str]:
     """Says that tests are left out: with `-n`, pytest does not."""
     note = "short form: leaves out some tests (tests/forms.py); FULL_SUITES=1 runs all"
-    return [note] if _takes_a_part(config) else []
+    return [note] if _deselects_tests(config) else []
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leaves out what only the long form runs."""
-    if _takes_a_part(config):
+    if _deselects_tests(config):
         left_out = only_in_long_form(item.nodeid for item in items)
         config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
         items[:] = [item for item in items if item.nodeid not in left_out]

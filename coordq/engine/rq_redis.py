@@ -28,7 +28,7 @@ __all__ = ["Pipeline", "Redis", "RedisError", "WatchError"]
 
 BLOCK_S: Final = 30
 REUSE_WITHIN_S: Final = 5.0
-"""A firewall may drop an idle connection without a word, and a job would wait for it."""
+"""A firewall may silently drop an idle connection, and a job would wait for it."""
 Command = tuple[Argument, ...]
 
 
@@ -68,7 +68,7 @@ class ForkReadyPool(redis.ConnectionPool):
         self._spare: Any = super().make_connection()
         self._socket: object = None
         """That of the spare at the fork."""
-        self._user: tuple[int, int] | None = None
+        self._spare_owner: tuple[int, int] | None = None
         """The process and the thread that may take the spare."""
         self._is_taken = False
         self._is_clean = mmap.mmap(-1, 1)
@@ -89,15 +89,15 @@ class ForkReadyPool(redis.ConnectionPool):
     @contextmanager
     def using_spare(self) -> Iterator[None]:
         """In a fork: lets this thread use the spare within the block."""
-        self._user = os.getpid(), threading.get_ident()
+        self._spare_owner = os.getpid(), threading.get_ident()
         try:
             yield
         finally:
-            self._user = None
+            self._spare_owner = None
 
     def get_connection(self, *args: Any, **options: Any) -> Any:
         """The spare if this thread may use it and it is idle; else one of the pool."""
-        if self._user == (os.getpid(), threading.get_ident()) and not self._is_taken:
+        if self._spare_owner == (os.getpid(), threading.get_ident()) and not self._is_taken:
             self._is_clean[0] = False
             with suppress(RedisError, OSError):  # the server has closed it
                 if self._has_same_socket() and not self._spare.can_read():

@@ -16,7 +16,6 @@ from coordq.consensus.store import ConsensusStoreProtocol, WriteResult
 from coordq.engine.consensus.open_store import open_store
 from tests.waiting import wait_until_async
 
-FULL = os.environ.get("FULL_SUITES") == "1"
 LONG_S = 60.0
 """The timeout of a call that must succeed."""
 SHORT_S = 0.3

@@ -30,7 +30,6 @@ from coordq.engine.consensus.etcd_http import EtcdRequestFailed
 from coordq.engine.consensus.etcd_store import PAGE_KEYS
 from coordq.engine.consensus.store_url import parse_store_url
 from tests.consensus.stores import (
-    FULL,
     LONG_S,
     SHORT_S,
     new_write,
@@ -39,6 +38,7 @@ from tests.consensus.stores import (
     start_cluster,
     wait_for_voters,
 )
+from tests.forms import FULL
 from tests.waiting import wait_until, wait_until_async
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos]

@@ -13,7 +13,7 @@ import pytest
 
 from chaos.checks.linearizability import TimedCall, find_violation
 from chaos.history.register_history import NEW_REGISTER, RegisterCall, register_step
-from tests.consensus.stores import FULL
+from tests.forms import FULL
 
 # A call is: kind, version, value, beginning, end. "inf" is an unknown outcome.
 GOOD = {

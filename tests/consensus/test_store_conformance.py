@@ -23,7 +23,6 @@ from coordq.errors import (
     Refused,
 )
 from tests.consensus.stores import (
-    FULL,
     LONG_S,
     SHORT_S,
     new_write,
@@ -32,6 +31,7 @@ from tests.consensus.stores import (
     start_cluster,
     wait_for_voters,
 )
+from tests.forms import FULL
 from tests.waiting import wait_until_async
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos]

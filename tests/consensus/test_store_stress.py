@@ -21,13 +21,13 @@ from coordq.engine.consensus.voter_round import ROUND_TIMEOUT_MIN_S
 from coordq.errors import NoMajority, OutcomeUnknown, Refused, VoterFailed
 from tests.consensus.quorum.voters import script_sha
 from tests.consensus.stores import (
-    FULL,
     LONG_S,
     opened,
     put,
     start_cluster,
     wait_for_voters,
 )
+from tests.forms import FULL
 from tests.waiting import wait_until, wait_until_async
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos]

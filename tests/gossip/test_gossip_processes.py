@@ -14,6 +14,7 @@ import pytest
 from benchmarks import split_network
 from benchmarks.coordination import gossip
 from coordq.client.client import Client
+from tests.forms import FULL
 from tests.gossip.conftest import ANY_PORT, NewMember, healths, wait_for_event
 from tests.interfaces.conftest import Shell
 from tests.proxy import LossyProxy
@@ -24,7 +25,6 @@ from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos]
-FULL = os.environ.get("FULL_SUITES") == "1"
 ROOT = Path(__file__).parents[2]
 HOLD_THE_GIL = """
 import ctypes, sys

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sqlite3
 import subprocess
 import sys
@@ -31,13 +30,14 @@ from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.state.memory import tier_calls
 from coordq.state.memory.entry import StoredEntry, new_entry
 from coordq.state.memory.retention import HALF_LIFE_MS, TierLimits, merge_key
+from tests.forms import FULL
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
 SETTING = "COORDQ_MEMORY_STORE"
-LONG_STORES = ["postgres", "redis"] if os.environ.get("FULL_SUITES") else []
+LONG_STORES = ["postgres", "redis"] if FULL else []
 each_store = pytest.mark.parametrize("store", ["sqlite", "postgres", "redis"], indirect=True)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +19,7 @@ from coordq.engine.memory import memory_keys
 from coordq.errors import Conflict, MemoryFull, NotReplicated, RedisFull
 from coordq.state.memory import calls
 from coordq.state.memory.entry import new_entry
+from tests.forms import FULL
 from tests.proxy import LossyProxy
 from tests.replicas import SentinelGroup, cut
 from tests.servers import Server
@@ -58,7 +58,7 @@ with fork.Pool(20) as pool:
 
 def test_twenty_processes_add_the_same_facts_once(client: Client, redis_url: str) -> None:
     """They are forked from a client that has an index. Each fact is new for one of them."""
-    facts = 1000 if os.environ.get("FULL_SUITES") else 100
+    facts = 1000 if FULL else 100
     command = [sys.executable, "-c", RACE, f"{redis_url}?ns={client.namespace}", str(facts)]
 
     assert int(subprocess.check_output(command, timeout=240)) == facts

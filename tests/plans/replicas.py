@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from itertools import count
 from typing import Any
 
 from coordq.state.plans.replica import Replica
 
-FULL = bool(os.environ.get("FULL_SUITES"))
 NOW_MS = 1_800_000_000_000
 
 

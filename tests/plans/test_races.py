@@ -16,8 +16,8 @@ import pytest
 import coordq
 from coordq.state.plans.calls import shard_of_plan
 from tests.clusters import Cluster, SlotMigration
+from tests.forms import FULL
 from tests.plans.plan_fleet import PlanFleet, settle
-from tests.plans.replicas import FULL
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live

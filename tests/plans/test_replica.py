@@ -18,7 +18,8 @@ from coordq.errors import CoordqError, InvalidSetting, LogTrimmed, UnrecognizedD
 from coordq.state.plans import generation, replica
 from coordq.state.plans.plan_view import PlanView
 from coordq.state.plans.snapshot import read_snapshot
-from tests.plans.replicas import FULL, NOW_MS, exchange, new_replica, pair, send, trim
+from tests.forms import FULL
+from tests.plans.replicas import NOW_MS, exchange, new_replica, pair, send, trim
 
 
 def sides(one: replica.Replica) -> list[tuple[Any, ...]]:

@@ -15,7 +15,8 @@ from coordq.state.plans.conflicts import LostWrites
 from coordq.state.plans.generation import PlanGeneration
 from coordq.state.plans.loro_document import LoroDocument
 from coordq.state.plans.replica import Replica
-from tests.plans.replicas import FULL, new_replica, send, trim
+from tests.forms import FULL
+from tests.plans.replicas import new_replica, send, trim
 
 EDITS = ["write", "write", "count", "append", "label", "churn", "churn"]
 DELIVERY = ["send", "lose_request", "lose_reply", "receive", "receive_some"]

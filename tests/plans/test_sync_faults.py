@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import random
 import signal
 import subprocess
@@ -22,6 +21,7 @@ from coordq.engine.call import Call
 from coordq.errors import ReadOnly, RedisFull, RedisUnreachable, UnrecognizedData
 from coordq.state.plans import calls
 from tests.damage import VALUES
+from tests.forms import FULL
 from tests.plans.plan_fleet import PlanFleet, settle
 from tests.proxy import LossyProxy
 from tests.replicas import SentinelGroup, cut
@@ -29,7 +29,6 @@ from tests.servers import Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
-FULL = os.environ.get("FULL_SUITES") == "1"
 WRITER = """
 import coordq, os, signal, sys
 plan = coordq.connect(sys.argv[1], namespace=sys.argv[2]).plans.open("p", me="killed")

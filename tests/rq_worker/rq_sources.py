@@ -14,7 +14,6 @@ import pytest
 from tests.servers import dying_with_parent
 
 ROOT = Path(__file__).parents[2]
-FULL = bool(os.environ.get("FULL_SUITES"))
 MISSING = "RQ's source packages or tools are not installed: run scripts/install-rq"
 
 

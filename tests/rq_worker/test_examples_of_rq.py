@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.rq_worker.rq_sources import FULL, ROOT, installed, python_path
+from tests.forms import FULL
+from tests.rq_worker.rq_sources import ROOT, installed, python_path
 from tests.rq_worker.support import PlainRQProcess, RQWorkerProcess, in_application
 from tests.servers import Server, dying_with_parent
 

@@ -11,8 +11,8 @@ from rq import Queue
 from rq.command import send_stop_job_command
 from rq.job import Job
 
+from tests.forms import FULL
 from tests.replicas import SentinelGroup, is_master
-from tests.rq_worker.rq_sources import FULL
 from tests.rq_worker.support import NewWorker, result_of, runs, wait_for_run, wait_for_status
 from tests.waiting import wait_until
 

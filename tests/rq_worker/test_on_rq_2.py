@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.rq_worker.rq_sources import FULL, ROOT, installed, python_path, run_pytest
+from tests.forms import FULL
+from tests.rq_worker.rq_sources import ROOT, installed, python_path, run_pytest
 
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(1800)]
 

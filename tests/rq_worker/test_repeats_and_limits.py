@@ -11,7 +11,7 @@ from rq import Queue, Repeat
 from rq.job import Job
 from rq.version import VERSION
 
-from tests.rq_worker.rq_sources import FULL
+from tests.forms import FULL
 from tests.rq_worker.support import FAST_LEASE, NewWorker, result_of, runs, wait_for_run
 from tests.waiting import wait_until
 

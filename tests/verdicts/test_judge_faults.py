@@ -19,13 +19,14 @@ from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import cli
 from tests.clusters import Cluster
 from tests.consensus.stores import start_cluster
+from tests.forms import FULL
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.verdicts.running_judges import new_group
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos]
-long_form = pytest.mark.skipif(not os.environ.get("FULL_SUITES"), reason="needs FULL_SUITES=1")
+long_form = pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import os
 import sys
 import textwrap
 from collections import Counter
@@ -16,9 +15,9 @@ from coordq.consensus.byzantine.decision import Decision
 from coordq.consensus.byzantine.judge_machine import JudgeMachine
 from coordq.consensus.byzantine.messages import SignedVote
 from coordq.consensus.byzantine.vote_tally import VoteTally
+from tests.forms import FULL
 from tests.verdicts.simulator import ATTACKS, PropertyBroken, Simulation
 
-FULL = os.environ.get("FULL_SUITES") == "1"
 SEEDS_PER_TEST = 1000 if FULL else 300
 
 

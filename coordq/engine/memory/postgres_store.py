@@ -20,7 +20,13 @@ from psycopg.adapt import Dumper
 from psycopg.conninfo import conninfo_to_dict
 
 from coordq import clock
-from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, by_cosine, unpack_vector
+from coordq.engine.memory.rows import (
+    TOMBSTONE_US,
+    MemoryRow,
+    RowFilter,
+    rank_by_cosine,
+    unpack_vector,
+)
 from coordq.engine.memory.terms import indexed_terms, query_terms
 from coordq.errors import ColdStoreUnreachable, InvalidSetting
 
@@ -166,7 +172,9 @@ class PostgresStore:
         query = unpack_vector(vector)
         if not query.any():
             return []
-        return by_cosine(self._run(lambda db: _nearest(db, vector, embedder, where, limit)), query)
+        return rank_by_cosine(
+            self._run(lambda db: _nearest(db, vector, embedder, where, limit)), query
+        )
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         other = "embedder < %s OR embedder > %s LIMIT %s"  # ranges use the index, <> would not

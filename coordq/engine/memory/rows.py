@@ -93,7 +93,7 @@ class MemoryStoreProtocol(Protocol):
         """Closes the connection; the next call opens a new one."""
 
 
-def by_cosine(rows: Collection[MemoryRow], query: Any) -> list[tuple[MemoryRow, float]]:
+def rank_by_cosine(rows: Collection[MemoryRow], query: Any) -> list[tuple[MemoryRow, float]]:
     """Rows with their exact cosines to an unpacked vector, best first; not the damaged ones."""
     import numpy as np
 

@@ -20,9 +20,15 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from coordq import clock
-from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, by_cosine, unpack_vector
+from coordq.engine.memory.rows import (
+    TOMBSTONE_US,
+    MemoryRow,
+    RowFilter,
+    rank_by_cosine,
+    unpack_vector,
+)
 from coordq.engine.memory.terms import indexed_terms, query_terms
-from coordq.engine.memory.vector_cache import BLOCK, Estimates, VectorCache
+from coordq.engine.memory.vector_cache import BLOCK, CosineEstimates, VectorCache
 from coordq.errors import ColdStoreUnreachable, InvalidSetting
 
 IN_MEMORY: Final = ":memory:"
@@ -151,9 +157,9 @@ class SQLiteStore:
         with self._transaction() as db:
             cache = self._current_cache(db, embedder, len(vector))
             wanted = limit + 10  # the cache only estimates
-            keys = _nearest_keys(db, cache.estimate(vector), where, wanted)
+            keys = _nearest_matching_keys(db, cache.estimate(vector), where, wanted)
             rows = _rows(db, f"vector_key {_IN}", json.dumps(keys)).values()
-        return by_cosine(rows, query)[:limit]
+        return rank_by_cosine(rows, query)[:limit]
 
     def unembedded(self, embedder: str, limit: int) -> list[MemoryRow]:
         with self._transaction() as db:  # two ranges use the index, != would not
@@ -307,8 +313,8 @@ def _set_vector(db: sqlite3.Connection, row_id: str, embedder: str, vector: byte
         )
 
 
-def _nearest_keys(
-    db: sqlite3.Connection, estimates: Estimates, where: RowFilter, wanted: int
+def _nearest_matching_keys(
+    db: sqlite3.Connection, estimates: CosineEstimates, where: RowFilter, wanted: int
 ) -> list[int]:
     """The keys of the best vectors whose rows pass a filter. Mostly the first few all pass."""
     condition, values = _condition(where)

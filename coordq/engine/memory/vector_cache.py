@@ -12,18 +12,18 @@ BLOCK: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
-class Estimates:
+class CosineEstimates:
     """The keys of vectors and their estimated cosines with one question, as numpy arrays."""
 
     keys: Any
     cosines: Any
 
-    def among(self, keys: list[int]) -> Estimates:
+    def among(self, keys: list[int]) -> CosineEstimates:
         """Only those of these keys."""
         import numpy as np
 
         allowed = np.isin(self.keys, keys)
-        return Estimates(self.keys[allowed], self.cosines[allowed])
+        return CosineEstimates(self.keys[allowed], self.cosines[allowed])
 
     def best(self, limit: int) -> list[int]:
         """The keys of the most similar vectors, best first. It sorts only these."""
@@ -63,12 +63,12 @@ class VectorCache:
         self._blocks.append(block)
         self.last_key = keys[-1]
 
-    def estimate(self, vector: bytes) -> Estimates:
+    def estimate(self, vector: bytes) -> CosineEstimates:
         """Compares a packed vector with all."""
         import numpy as np
 
         if not self._blocks:
-            return Estimates(np.empty(0, np.int64), np.empty(0, np.float32))
+            return CosineEstimates(np.empty(0, np.int64), np.empty(0, np.float32))
         query = unpack_vector(vector)
         keys, blocks, scales = zip(*self._blocks, strict=True)
         floats, products = np.empty((BLOCK, len(query)), np.float32), []
@@ -76,4 +76,6 @@ class VectorCache:
             block = floats[: len(numbers)]
             np.copyto(block, numbers)
             products.append(np.vecdot(block, query))
-        return Estimates(np.concatenate(keys), np.concatenate(products) * np.concatenate(scales))
+        return CosineEstimates(
+            np.concatenate(keys), np.concatenate(products) * np.concatenate(scales)
+        )

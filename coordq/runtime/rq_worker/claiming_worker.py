@@ -33,8 +33,8 @@ from coordq.runtime.rq_worker.job_claims import RETRY_S, CommitRefused, JobClaim
 from coordq.runtime.rq_worker.recovery import (
     JobNotWanted,
     UnreadableJob,
-    enqueue_missed_dependents,
     load_job,
+    redo_steps_after_commit,
 )
 from coordq.runtime.worker.shared_claim_table import CounterField
 from coordq.stored_data import READ_ERRORS
@@ -173,7 +173,7 @@ class ClaimingWorker(_RQWorker):
             return None
         if claim.version > FIRST_CLAIM_VERSION and self.claims.finish():
             # its outcome was committed before a crash
-            enqueue_missed_dependents(queue, args.job)
+            redo_steps_after_commit(queue, args.job)
             return None
         if queue.serializer is not self.serializer:  # in RQ that of the worker counts
             options: dict[str, Any] = {"job_class": self.job_class, "serializer": self.serializer}
@@ -230,7 +230,7 @@ class ClaimingWorker(_RQWorker):
             self.claims.release(crashed=not run.redis_failed and run.kill_reason != "lost")
             time.sleep(RETRY_S if run.redis_failed else 0)
         elif run.exit_status:
-            enqueue_missed_dependents(queue, job.id)
+            redo_steps_after_commit(queue, job.id)
 
     def _end_run(self, run: JobRun) -> None:
         if run.horse_pid:  # an error has ended the wait for it

@@ -81,8 +81,6 @@ class JobClaims:
         self._times = TimeAccounting()
         self._counters = AgentCounterTable([(AGENT_NAME, [TASK_NAME])])
         self._claimed_at = 0.0
-        self._fence_keys = "", ""
-        """Of the held claim: the key of its task, and that of its outcome."""
 
     @property
     def succeeded(self) -> int:
@@ -115,8 +113,6 @@ class JobClaims:
         if found.claim is not None:
             self.claim_table.write(0, found.claim.key.encode())
             self.held, self._claimed_at = found.claim, clock.monotonic()
-            task_id = found.claim.id
-            self._fence_keys = keys.task(self._root, task_id), keys.rq_outcome(self._root, task_id)
             self.started += 1
             self._times.set_held(1)
         return found
@@ -157,7 +153,7 @@ class JobClaims:
         """Wait until Redis answers. Raises CommitRefused unless the claim is held and open."""
         while True:
             with suppress(RedisError):
-                return self._require_held(*connection.mget(self._fence_keys))
+                return self._require_held(*connection.mget(self._fence_keys()))
             time.sleep(RETRY_S)
 
     def add_outcome(self, transaction: Pipeline, outcome: bytes) -> None:
@@ -165,9 +161,13 @@ class JobClaims:
 
         Raises CommitRefused.
         """
-        task_key, outcome_key = self._fence_keys
+        task_key, outcome_key = self._fence_keys()
         self._require_held(*watch_and_get(transaction, task_key, outcome_key))
         transaction.set(outcome_key, outcome, ex=OUTCOME_TTL_S)
+
+    def _fence_keys(self) -> tuple[str, str]:
+        assert self.held is not None
+        return keys.task(self._root, self.held.id), keys.rq_outcome(self._root, self.held.id)
 
     def _require_held(self, record: Any, outcome: Any) -> None:
         assert self.held is not None

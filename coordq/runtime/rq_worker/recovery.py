@@ -43,7 +43,7 @@ def load_job(queue: Queue, claim: Claim, args: RQJobArgs) -> Job:
     try:
         return _load_job(queue, claim, args)
     except JobNotWanted:
-        _free_missed_slot(queue, args.job)
+        _release_rate_limit_slot(queue, args.job)
         raise
 
 
@@ -152,10 +152,10 @@ def _record_earlier_run(job: Job, queue: Queue, claim: Claim) -> None:
         _log.warning("job %s runs again: its run on worker %s was interrupted", job.id, worker)
 
 
-def enqueue_missed_dependents(queue: Queue, job_id: str) -> None:
-    """Enqueue the jobs that wait for an ended job.
+def redo_steps_after_commit(queue: Queue, job_id: str) -> None:
+    """Enqueue the jobs that wait for an ended job, and release its slot in a rate limit.
 
-    RQ does that after it has stored the job's outcome, and the process may have died in between.
+    RQ does both after it has stored the job's outcome, and the process may have died in between.
     """
     try:
         job = queue.fetch_job(job_id)
@@ -165,10 +165,10 @@ def enqueue_missed_dependents(queue: Queue, job_id: str) -> None:
             queue.ready_job_registry.cleanup()
     except Exception as error:  # noqa: BLE001 - one damaged job must not end the worker
         _log.warning("job %s: its dependents could not be enqueued: %r", job_id, error)
-    _free_missed_slot(queue, job_id)
+    _release_rate_limit_slot(queue, job_id)
 
 
-def _free_missed_slot(queue: Queue, job_id: str) -> None:
+def _release_rate_limit_slot(queue: Queue, job_id: str) -> None:
     """Free the slot in a rate limit that a killed run has kept, unless the job still needs it."""
     try:
         from rq.rate_limit import RateLimitRegistry

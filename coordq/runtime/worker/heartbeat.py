@@ -75,8 +75,9 @@ class Heartbeat:
         self.lost = 0
         """How many claims were taken from it."""
         self._found_expired = [False] * engine.shards
+        """By shard: whether the last full beat found an expired lease."""
         self._sent_info: dict[int, bytes] = {}
-        """By shard, like the next four: the info that Redis has."""
+        """By shard, like the next five: the info that Redis has."""
         self._status: dict[int, dict[str, Any]] = {}
         self._joined_as: dict[int, int] = {}
         self._lost_claims: dict[int, set[str]] = {}
@@ -167,7 +168,8 @@ class Heartbeat:
         facts = self._info()
         if _status_in(facts) != self._status.get(shard):
             return False
-        is_busy = bool(facts.get("running"))  # or `coordq top` is wrong for three beats
+        # A change between idle and busy is sent at once, or `coordq top` is wrong for three beats.
+        is_busy = bool(facts.get("running"))
         detailed = kind is BeatKind.CHECK or is_busy != self._sent_busy[shard]
         info = _encoded(facts) if detailed else b""
         news = info if info != self._sent_info.get(shard) else b""

@@ -20,10 +20,11 @@ WRITERS_KEPT: Final = 4096
 """A snapshot knows the last edit of so many writers, and of all since the snapshot before it."""
 _CHECKSUM_BYTES: Final = 6
 _SHORT_EDIT: Final = 500
+"""Characters; longer edits are not cached."""
 
 
-class _PlacedEdit(NamedTuple):
-    """An edit with its place in the log."""
+class _LogEntry(NamedTuple):
+    """An edit with its position in the log."""
 
     position: EditPosition
     id: str
@@ -32,18 +33,18 @@ class _PlacedEdit(NamedTuple):
     writes: list[AppliedWrite]
 
 
-def _placed(position: EditPosition, edit: PlanEdit) -> _PlacedEdit:
+def _log_entry(position: EditPosition, edit: PlanEdit) -> _LogEntry:
     writer, number, by, at_ms, writes = edit
     edit_id = edit.id
     applied = [AppliedWrite(position, write, edit_id, by, at_ms) for write in writes]
-    return _PlacedEdit(position, edit_id, writer, number, applied)
+    return _LogEntry(position, edit_id, writer, number, applied)
 
 
-def _read(position: EditPosition, text: str) -> _PlacedEdit:
-    return _placed(position, read_edit(text))
+def _parse_entry(position: EditPosition, text: str) -> _LogEntry:
+    return _log_entry(position, read_edit(text))
 
 
-_read_short: Final = lru_cache(maxsize=1024)(_read)
+_parse_entry_cached: Final = lru_cache(maxsize=1024)(_parse_entry)
 """The replicas of a process receive the same edits, and none changes them."""
 
 
@@ -121,7 +122,7 @@ class PlanGeneration:
                 self._item_to_change(write.item).set_text(merged)
         position = self.document.commit(text, self.next_counter)
         self.next_counter = position.counter + 1
-        self._apply(_placed(position, edit))
+        self._apply(_log_entry(position, edit))
 
     def delta(self, since: Clock, until: Clock | None = None) -> bytes:
         """The edits between two clocks, with a checksum that only fits this snapshot."""
@@ -140,18 +141,18 @@ class PlanGeneration:
         for edits, _ in batches:
             for position, text in edits:
                 try:
-                    read = _read_short if len(text) <= _SHORT_EDIT else _read
-                    placed = read(position, text)
+                    parse = _parse_entry_cached if len(text) <= _SHORT_EDIT else _parse_entry
+                    entry = parse(position, text)
                 except (ValueError, TypeError):
                     refused += 1
                 else:
-                    self._apply(placed)
+                    self._apply(entry)
         for name in {name for batch in batches for name in batch.texts}:
             self._item_to_change(name).set_text(self.document.text(name))
         return refused + len(parts) - len(intact)
 
-    def _apply(self, edit: _PlacedEdit) -> None:
-        position, edit_id, writer, number, writes = edit
+    def _apply(self, entry: _LogEntry) -> None:
+        position, edit_id, writer, number, writes = entry
         self.positions[edit_id] = position
         latest = number, self.base.generation
         if latest >= self.writers.get(writer, latest):

@@ -147,13 +147,13 @@ class ItemState:
         """Applies a write whose predecessors have been applied."""
         self._hash = None
         insort(self.history, applied, key=_POSITION)
-        position, write, _, _, _ = applied
-        if self._removed is IN_SNAPSHOT and write.field != "exists":
+        if self._removed is IN_SNAPSHOT and applied.write.field != "exists":
             self._merge(applied)  # the usual case
-        elif position >= self._removed:
-            self._apply_around_removal(applied)
+        elif applied.position >= self._removed:
+            self._apply_with_removals(applied)
 
-    def _apply_around_removal(self, applied: AppliedWrite) -> None:
+    def _apply_with_removals(self, applied: AppliedWrite) -> None:
+        """For a write that adds or removes the item, and for any write after a removal."""
         if applied.write.removes_item:
             self._removed = applied.position
         elif applied.write.field != "exists" or self._removed == IN_SNAPSHOT:

@@ -88,7 +88,7 @@ class LoroDocument:
         if self._texts:
             self._doc.import_(self._texts)
         self._import_each(self._applied)
-        self._values().peer_id = self.peer
+        self._attached_doc().peer_id = self.peer
         self._had_gap = False
 
     def _import_each(self, blobs: Iterable[bytes]) -> Clock:
@@ -104,7 +104,7 @@ class LoroDocument:
                     ends[peer] = max(end, ends.get(peer, 0))
         return ends
 
-    def _values(self) -> Any:
+    def _attached_doc(self) -> Any:
         """The document with its values up to date. Edits are read from its log, without them."""
         if self._doc.is_detached():
             self._doc.attach()
@@ -120,12 +120,12 @@ class LoroDocument:
         if other.lamport >= position.lamport:
             return False
         if self._last_vector is None or self._last_vector[0] != position:
-            self._last_vector = position, self._vector(position)
+            self._last_vector = position, self._version_vector(position)
         last = self._last_vector[1].get_last(other.peer)
         return last is not None and last >= other.counter
 
     @_converted_errors()
-    def _vector(self, position: EditPosition) -> Any:
+    def _version_vector(self, position: EditPosition) -> Any:
         last = self._loro.ID(position.peer, position.counter)
         if (vector := self._doc.frontiers_to_vv(self._loro.Frontiers.from_id(last))) is None:
             raise ValueError("an edit is missing")
@@ -134,13 +134,13 @@ class LoroDocument:
     @_converted_errors()
     def clock(self, position: EditPosition | None = None) -> Clock:
         """The vector clock of an edit, or of the whole document."""
-        vector = self._doc.oplog_vv if position is None else self._vector(position)
+        vector = self._doc.oplog_vv if position is None else self._version_vector(position)
         return {peer: end for peer, (_, end) in vector.to_spans().inner().items()}
 
     @_converted_errors()
     def splice(self, item: str, splices: Iterable[Sequence[Any]]) -> str:
         """Edits the text of an item as part of the next commit, and returns the new text."""
-        text = self._values().get_text(f"t:{item}")
+        text = self._attached_doc().get_text(f"t:{item}")
         shown = self._shown(item)  # It stays valid, because the last splice comes first.
         for start, deleted, inserted in splices:
             end = sum(map(len, shown))
@@ -162,12 +162,12 @@ class LoroDocument:
     @_converted_errors()
     def text(self, item: str) -> str:
         """The text of an item."""
-        whole = self._values().get_text(f"t:{item}").to_string()
+        whole = self._attached_doc().get_text(f"t:{item}").to_string()
         return "".join(whole[part.start : part.stop] for part in self._shown(item))
 
     def _shown(self, item: str) -> list[range]:
         """The parts of loro's text to show. Of equal first texts: the edited ones, or else one."""
-        text = self._values().get_text(f"t:{item}")
+        text = self._attached_doc().get_text(f"t:{item}")
         hidden: list[int] = []
         for first, copies in self._first_texts.get(item, {}).items():
             if len(copies) > 1:
@@ -203,7 +203,7 @@ class LoroDocument:
     @_converted_errors()
     def commit(self, edit: str, start: int) -> EditPosition:
         """Appends an edit to the log. start: the first counter after this peer's last edit."""
-        self._values().get_map(_LOG).insert(_LOG, edit)
+        self._attached_doc().get_map(_LOG).insert(_LOG, edit)
         self._doc.commit()
         counter = self._doc.oplog_vv.get_last(self.peer)
         change = self._doc.get_change(self._loro.ID(self.peer, counter))
@@ -225,7 +225,7 @@ class LoroDocument:
         """A new document with the texts of these items, without their history."""
         fresh = self._loro.LoroDoc()
         fresh.peer_id = 0
-        for name, text in sorted(self._values().get_deep_value().items()):
+        for name, text in sorted(self._attached_doc().get_deep_value().items()):
             if text and isinstance(text, str) and name.startswith("t:") and name[2:] in items:
                 fresh.get_text(name).insert(0, self.text(name[2:]))
         fresh.commit()
@@ -305,7 +305,7 @@ class LoroDocument:
                 else:
                     raise ValueError("a delta changes something that is no part of a plan")
         for item in items:  # a forged text fails here, and is refused
-            self._values().get_text(f"t:{item}").to_string()
+            self._attached_doc().get_text(f"t:{item}").to_string()
         return ImportResult(sorted(edits), items)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +21,7 @@ from coordq.interfaces.fleet_commands import send_fleet_command
 from tests import replicas
 from tests.clusters import Cluster
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
+from tests.forms import FULL
 from tests.proxy import LossyProxy
 from tests.runtime.conftest import NewSpawner, NewSupervisor, NewWorker
 from tests.runtime.spawner_process import GROUP
@@ -29,9 +29,9 @@ from tests.runtime.supervisor_process import SupervisorProcess
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos]
-STORES = ["quorum", "etcd"] if os.environ.get("FULL_SUITES") else ["quorum"]
+STORES = ["quorum", "etcd"] if FULL else ["quorum"]
 on_stores = pytest.mark.parametrize("store_kind", STORES, indirect=True)
-long_form = pytest.mark.skipif(not os.environ.get("FULL_SUITES"), reason="runs with FULL_SUITES=1")
+long_form = pytest.mark.skipif(not FULL, reason="runs with FULL_SUITES=1")
 LEASE_S = 2.0
 
 

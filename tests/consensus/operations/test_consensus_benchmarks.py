@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 
 import pytest
@@ -12,10 +11,10 @@ from benchmarks.coordination.elections import ElectionRun, ObservedTerm, count_o
 from benchmarks.coordination.store_faults import FAULTS, start_store
 from benchmarks.report import GOALS
 from tests.consensus.stores import require_etcd
+from tests.forms import FULL
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
-FULL = bool(os.environ.get("FULL_SUITES"))
 
 
 @pytest.mark.parametrize(

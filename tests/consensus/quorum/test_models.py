@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from functools import partial
 from itertools import combinations
 
@@ -14,6 +13,7 @@ from coordq.consensus.register import Register
 from coordq.consensus.round_trip_estimate import RoundTripEstimate
 from coordq.consensus.voter_configuration import Voter, VoterConfiguration
 from tests.consensus.quorum.model import JOINT, NEW, OLD, Client, Model, Violation
+from tests.forms import FULL
 
 WRITE, READ, AGAIN = Client("write"), Client("read"), Client("write again")
 # the counters fall, as they may when a proposer has not seen the earlier ballots
@@ -27,7 +27,7 @@ MODELS = {
     "replace": partial(Model, OLD_WRITE, COPY, NEW_WRITE, Client("write", NEW, 20), new="abd"),
     "replace, repeated write": partial(Model, OLD_WRITE, AGAIN, COPY, NEW_WRITE, new="abd"),
 }
-if os.environ.get("FULL_SUITES"):
+if FULL:
     MODELS |= {
         "replace, two old writers": partial(Model, WRITE, OLD_WRITE, COPY, NEW_WRITE, new="abd"),
         "replace, joint writer": partial(

@@ -6,7 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from tests.rq_worker.rq_sources import FULL, PytestRun, installed, python_path, run_pytest
+from tests.forms import FULL
+from tests.rq_worker.rq_sources import PytestRun, installed, python_path, run_pytest
 from tests.rq_worker.rq_suite.left_out import FULL_FORM_FILES, FULL_FORM_SOURCE, LEFT_OUT
 from tests.servers import Server
 

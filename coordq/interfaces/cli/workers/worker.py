@@ -14,7 +14,7 @@ from coordq.interfaces.cli.coordination.consensus_option import (
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION, PAIR, QUEUES
 from coordq.interfaces.cli.shared_options import process_options, worker_targets
-from coordq.interfaces.cli.workers.pasted_rq_options import WorkerCommand
+from coordq.interfaces.cli.workers.rq_option_aliases import CommandWithRQAliases
 from coordq.interfaces.cli.workers.rq_options import rq_options, take_rq_settings, url_for_rq
 
 _EXAMPLES: Final = """\b
@@ -36,7 +36,7 @@ _FIELDS: Final = {
 """Fields of the settings whose names differ from the options."""
 
 
-@click.command("worker", cls=WorkerCommand, epilog=_EXAMPLES)
+@click.command("worker", cls=CommandWithRQAliases, epilog=_EXAMPLES)
 @click.argument("targets", nargs=-1, envvar="COORDQ_WORKER_TARGETS")
 @option("--processes -p", "Number of child processes.", type=int, default=1)
 @option("--concurrency -c", "Tasks that a child process runs at once.", type=int, default=16)

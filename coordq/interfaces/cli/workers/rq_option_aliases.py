@@ -43,7 +43,7 @@ _HINTS: Final = {
 }
 
 
-class WorkerCommand(CLICommand):
+class CommandWithRQAliases(CLICommand):
     """With --rq it takes RQ's options that mean the same here, and has a hint for the others."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
