@@ -84,10 +84,11 @@ class LossyProxy:
     def __init__(self, port: int) -> None:
         self._target = port
         self.port = 0
-        self.dropped = 0
+        self.dropped = self.stalled = 0
         self._delay_s = (0.0, 0.0)
         self._flowing = asyncio.Event()
         self._flowing.set()
+        self._stalled_match = b""
         self._rules: list[_Rule] = []
         self._links: set[_Link] = set()
         self._listener: socket.socket | None = None
@@ -128,8 +129,12 @@ class LossyProxy:
         """Hold every reply back for `seconds`, or for a random time up to `most`; 0 ends it."""
         self._delay_s = (seconds, most or seconds)
 
-    def stall(self) -> None:
-        """Hold all replies back until `resume`; connections stay open, requests go through."""
+    def stall(self, match: bytes = b"") -> None:
+        """Hold replies back until `resume`; connections stay open, requests go through.
+
+        match: only the replies that contain it, and those behind them on their connections.
+        """
+        self._stalled_match = match
         self._do(self._stall())
 
     def resume(self) -> None:
@@ -244,7 +249,9 @@ class LossyProxy:
                 return
             if self._delay_s[1]:
                 await asyncio.sleep(random.uniform(*self._delay_s))
-            await self._flowing.wait()
+            if self._stalled_match in frame and not self._flowing.is_set():
+                self.stalled += 1
+                await self._flowing.wait()
             link.client.write(frame)
             with contextlib.suppress(OSError):
                 await link.client.drain()

@@ -11,8 +11,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from coordq.background_tasks import BackgroundTasks
@@ -31,9 +31,26 @@ def run_main(main: Coroutine[Any, Any, int]) -> int:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
         BackgroundTasks.start_thread(_reap_orphans)
     try:
-        return asyncio.run(main)
+        with main_runner() as runner:
+            return runner.run(main)
     finally:
         exit_deadline.cancel()
+
+
+@contextmanager
+def main_runner(
+    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
+) -> Iterator[asyncio.Runner]:
+    """A runner for the main thread, whose loop may handle signals.
+
+    asyncio closes the socket for signals before it stops to write to it, and prints a traceback if
+    one comes in between.
+    """
+    with asyncio.Runner(loop_factory=loop_factory) as runner:
+        try:
+            yield runner
+        finally:
+            signal.set_wakeup_fd(-1)
 
 
 def _reap_orphans() -> None:

@@ -46,6 +46,7 @@ from coordq.runtime.executor.task_consumer import TaskConsumer, TaskConsumerCont
 from coordq.runtime.executor.task_runner import TaskRunner
 from coordq.runtime.executor.time_accounting import TimeAccounting
 from coordq.runtime.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
+from coordq.runtime.main_process import main_runner
 from coordq.runtime.outbox_relay import flush_outboxes
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import ipc
@@ -491,7 +492,7 @@ def _load_agents(settings: WorkerSettings) -> list[Agent]:
 
 
 def _run_to_exit(work: Coroutine[Any, Any, int]) -> int:
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+    with main_runner(_loop_factory()) as runner:
         code = 1
         try:
             code = run_until_done(runner.get_loop(), work)

@@ -192,10 +192,15 @@ class MessageConsumer:
     def _begin(self, consumer: ShardConsumer, taken: Sequence[ReceivedEntry]) -> None:
         now = clock.monotonic()
         for received in taken:
-            if self._open:
-                self._dispatch(consumer, received, now)
-            else:
-                consumer.settle("r", received)
+            try:
+                if self._open:
+                    self._dispatch(consumer, received, now)
+                else:
+                    consumer.settle("r", received)
+            except Exception as error:  # noqa: BLE001 - a bug of ours must not keep messages held
+                _log.exception("a message of %s could not be given to a listener", received.group)
+                why = f"internal: {error}"[:REASON_MAX]
+                consumer.settle("n", received, delay_ms=RETRY_MS, reason=why)
         self._dispatcher.start_ready()
 
     def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry, now: float) -> None:
@@ -227,6 +232,8 @@ class MessageConsumer:
     def _queue_or_defer(self, consumer: ShardConsumer, one: MessageClaim) -> None:
         received = one.entry.received
         limits, route = consumer.limits[received.group], self.groups.routes[one.listener.name]
+        if route not in limits:  # the mailbox got another stand-in during the call
+            limits[route] = self._dispatcher.room_of(one.listener)
         if limits[route] <= 0 and one.message.channel != GAP_TOPIC:
             self._defer(consumer, one.entry, one.listener)
             return

@@ -150,11 +150,9 @@ class ShardConsumer:
 
     def read_mailboxes_of_others(self, names: Iterable[str]) -> None:
         """Read these mailboxes as well, in place of the former ones."""
-        mailboxes = tuple(sorted(names))
-        if mailboxes != self._others_mailboxes:
-            self._others_mailboxes = mailboxes
-            self._wakeup_waiter.watch(mailboxes)
-            self._schedule_fetch()
+        self._others_mailboxes = tuple(sorted(names))
+        self._wakeup_waiter.watch(self._others_mailboxes)
+        self._schedule_fetch()
 
     def wake(self) -> None:
         """Take more messages: there is room."""

@@ -92,10 +92,12 @@ class StandInTracker:
             return  # as in most fleets: one command is enough to see it
         await self.update_topology()
         known = read_stand_ins(await self._engine.execute(0, "HGETALL", stand_ins))
-        self._replaced = {
+        replaced = {
             mailbox(name): mailbox(by)
             for name, by in resolve_stand_ins(known).items()
             if mailbox(by) in self._mailboxes and mailbox(name) not in self._mailboxes
         }
-        self._ever_replaced |= self._replaced
-        self._on_change(self._replaced)
+        if replaced != self._replaced:
+            self._replaced = replaced
+            self._ever_replaced |= replaced
+            self._on_change(replaced)

@@ -7,10 +7,13 @@ import textwrap
 from pathlib import Path
 
 import pytest
+from redis import Redis
 
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.client.client import Client
+from coordq.engine import agent_keys, keys
 from coordq.fleet.agents.registry import StandIn, resolve_stand_ins
+from tests.proxy import LossyProxy
 from tests.runtime.agent_states import wait_until_hosted
 from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess
@@ -32,11 +35,16 @@ READER = """
 """
 
 
-def start_worker(new_worker: NewWorker, folder: Path, name: str) -> WorkerProcess:
-    """Start a worker whose only agent reads its mailbox."""
+def write_reader(folder: Path, name: str) -> str:
+    """Write the file of an agent that reads its mailbox, and return its path."""
     file = folder / f"{name}.py"
     file.write_text(textwrap.dedent(READER.format(name=name)))
-    return new_worker(targets=(str(file),), beat_s=0.2, lease_s=1.0)
+    return str(file)
+
+
+def start_worker(new_worker: NewWorker, folder: Path, name: str) -> WorkerProcess:
+    """Start a worker whose only agent reads its mailbox."""
+    return new_worker(targets=(write_reader(folder, name),), beat_s=0.2, lease_s=1.0)
 
 
 def read(folder: Path) -> list[str]:
@@ -64,6 +72,37 @@ def test_stand_in_reads_the_mailbox_of_an_offline_agent(
     wait_until(lambda: client.agents.get("ann").state == "offline", what="ann to be away")
     start_worker(new_worker, tmp_path, "ann")
     wait_until(lambda: client.agents.stand_ins() == {}, what="the end of the stand-in")
+
+
+def test_message_is_handled_if_the_stand_in_changes_while_it_is_received(
+    new_worker: NewWorker, client: Client, proxy: LossyProxy, redis_url: str, tmp_path: Path
+) -> None:
+    """Both stand-ins are in one process, which asked for messages with the room of the first."""
+    client.bus.add_group(ConsumerGroup("@ann"))
+    client.agents.register("ann", ttl=1)
+    targets = [write_reader(tmp_path, name) for name in ("bob", "eve")]
+    new_worker(proxy.url, targets=tuple(targets), processes=1)
+    wait_until_hosted(client, "bob", "eve")
+    client.agents.set_stand_in("ann", "bob")
+    assert client.bus.ask("ann", "first", timeout=60) == "bob"
+    proxy.stall(b"on its way")
+    client.bus.send("ann", "on its way")
+    wait_until(lambda: proxy.stalled, what="the reply with the message")
+
+    client.agents.set_stand_in("ann", "eve")
+    wait_for_reads_of_stand_ins(redis_url, client.engine.namespace, 2)
+    proxy.resume()
+
+    wait_until(lambda: "eve on its way" in read(tmp_path), what="eve in the place of ann")
+    wait_until(lambda: is_empty(client, "@ann"), what="an empty mailbox")
+
+
+def wait_for_reads_of_stand_ins(url: str, namespace: str, count: int) -> None:
+    """Return when a worker has begun so many checks of the stand-ins."""
+    key = agent_keys.stand_ins(keys.root(namespace, 0))
+    with Redis.from_url(url) as redis, redis.monitor() as monitor:
+        while count:
+            count -= f'"EXISTS" "{key}"'.encode() in monitor.connection.read_response()
 
 
 def is_empty(client: Client, *groups: str) -> bool:
