@@ -307,6 +307,54 @@ def test_forged_deltas_do_not_stop_a_replica() -> None:
     assert runs / 2 < int(done.stdout) < runs
 
 
+@pytest.mark.parametrize("writes_text", [True, False])
+@pytest.mark.parametrize("claim", ["follows", "follows and repeats", "is"])
+def test_a_delta_that_names_future_edits_of_a_replica_harms_only_itself(
+    claim: str, *, writes_text: bool
+) -> None:
+    """While such a delta waits, loro takes no edit of that peer, but ada must go on editing.
+
+    bob must not apply it when ada has made that many edits, and no honest edit may be lost.
+    """
+    (ada, bob), (twin, _), eve = pair(), pair(), new_replica("eve")  # twin has the peer of ada
+    peer, eves_peer = twin.generation.document.peer, eve.generation.document.peer
+    known = twin.generation.document.clock()
+    for _ in range(5):
+        twin.plan.counter("forged").add(1)
+    last = twin.generation.next_counter
+    eve.merge([twin.full_delta()])
+    eve.plan["docs"].update(status="forged")
+    since, until = {
+        "follows": ({}, {eves_peer: 1}),
+        "follows and repeats": ({}, {eves_peer: 1, **known}),
+        "is": ({peer: last - 1}, {peer: last}),
+    }[claim]
+    forged = eve.generation.delta(since, until)
+    counter = bob.plan.counter("n")
+    counter.add(100)
+    late = send(bob)
+    counter.add(100)
+    ada.plan.counter("n").add(1)  # unsent when the forged delta arrives
+    ada.merge([forged, *send(bob)])
+    bob.merge([forged])
+
+    if writes_text:
+        ada.plan["docs"].text.append("!")
+    for _ in range(10):
+        ada.plan.counter("n").add(1)
+    ada.merge(late)
+    assert ada.plan.counter("n").value == 211
+    ada.rebase(None, [bob.full_delta(), forged])  # as after a lost connection
+    exchange(ada, bob)
+    counter.add(100)
+    exchange(ada, bob)
+
+    assert ada.plan.counter("n").value == counter.value == 311
+    assert bob.plan["docs"].description == "one two three" + "!" * writes_text
+    assert bob.plan["docs"].status != "forged"
+    assert new_replica("new", snapshot=ada.snapshot()).plan.to_dict() == bob.plan.to_dict()
+
+
 def test_a_damaged_snapshot_changes_nothing() -> None:
     """One bad item in an intact snapshot harms only itself."""
     ada, bob = pair()

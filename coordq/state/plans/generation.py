@@ -124,6 +124,11 @@ class PlanGeneration:
         self.next_counter = position.counter + 1
         self._apply(_log_entry(position, edit))
 
+    def change_peer(self, peer: int) -> None:
+        """Makes the next edits as another peer."""
+        self.document.change_peer(peer)
+        self.next_counter = 0
+
     def delta(self, since: Clock, until: Clock | None = None) -> bytes:
         """The edits between two clocks, with a checksum that only fits this snapshot."""
         body = self.document.export(since, self.document.clock() if until is None else until)

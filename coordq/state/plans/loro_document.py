@@ -61,6 +61,14 @@ def _converted_errors() -> Iterator[None]:
         raise UnrecognizedData(f"The data of a plan is damaged: {str(error)[:200]!r}.") from None
 
 
+def is_peer_blocked(error: UnrecognizedData) -> bool:
+    """Whether loro has refused to begin an edit because a waiting delta names this peer's future.
+
+    Only a forged delta does. loro does not tell which one, nor before the edit.
+    """
+    return "Concurrent ops with the same peer id" in str(error)
+
+
 class LoroDocument:
     """A loro document that starts from the result of `export_texts`. It is not thread-safe.
 
@@ -231,11 +239,21 @@ class LoroDocument:
         fresh.commit()
         return bytes(fresh.export(self._loro.ExportMode.Snapshot())) if fresh.len_ops else b""
 
+    @_converted_errors()
+    def change_peer(self, peer: int) -> None:
+        """Makes the next edits as another peer, whose counters start at 0."""
+        if self._unsaved:
+            self._save(*self._unsaved)
+        self._attached_doc().peer_id = self.peer = peer
+
+    def _save(self, start: int, end: int) -> None:
+        self._unsaved = None
+        self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: end}))
+
     def merge(self, deltas: Sequence[bytes]) -> tuple[list[ImportResult], int]:
         """Imports deltas. Returns what they have added, and how many of them were refused."""
         if self._unsaved:
-            (start, end), self._unsaved = self._unsaved, None
-            self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: end}))
+            self._save(*self._unsaved)
         blobs = tuple(_HEADER + delta for delta in deltas if delta[4:6] == _UPDATES_MODE)
         refused = len(deltas) - len(blobs)
         try:

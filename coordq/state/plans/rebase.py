@@ -19,6 +19,7 @@ class OwnEdit:
     """For each write, the `precondition` at the time."""
     serial: int
     """It grows with each commit, also of a repeated edit; acknowledgements name it."""
+    peer: int
     counters: tuple[int, int]
     size: int
     sent_in: int | None = None

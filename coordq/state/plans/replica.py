@@ -10,7 +10,7 @@ from copy import deepcopy
 from itertools import count
 from typing import Final, NamedTuple
 
-from coordq.errors import InvalidPlanEdit, LogTrimmed, PayloadTooLarge, Refused
+from coordq.errors import InvalidPlanEdit, LogTrimmed, PayloadTooLarge, Refused, UnrecognizedData
 from coordq.names import check_name
 from coordq.state.plans.conflicts import LostWrites, stale_reads
 from coordq.state.plans.edits import (
@@ -23,7 +23,7 @@ from coordq.state.plans.edits import (
 )
 from coordq.state.plans.generation import PlanGeneration
 from coordq.state.plans.item_state import AppliedWrite
-from coordq.state.plans.loro_document import Clock, includes
+from coordq.state.plans.loro_document import Clock, includes, is_peer_blocked
 from coordq.state.plans.plan_view import PlanView
 from coordq.state.plans.rebase import OwnEdit, is_forgotten, missed_writes, precondition, repeated
 from coordq.state.plans.records import PlanChange, PlanConflict
@@ -97,7 +97,10 @@ class Replica:
         self._use(self._new_generation(read_snapshot(snapshot)))
 
     def _new_generation(self, base: PlanSnapshot) -> PlanGeneration:
-        return PlanGeneration(base, int(hash_of(self.writer, next(self._serials)), 16) // 2 + 1)
+        return PlanGeneration(base, self._new_peer())
+
+    def _new_peer(self) -> int:
+        return int(hash_of(self.writer, next(self._serials)), 16) // 2 + 1
 
     def _use(self, generation: PlanGeneration) -> None:
         self.generation = generation
@@ -197,10 +200,19 @@ class Replica:
     def _commit(self, edit: PlanEdit, text: str) -> None:
         generation = self.generation
         found = [precondition(generation.item(write.item), write) for write in edit.writes]
-        start = generation.next_counter
-        generation.commit(edit, text)
-        counters = start, generation.next_counter
-        self._unsent.append(OwnEdit(edit, found, next(self._serials), counters, len(text.encode())))
+        while True:
+            start = generation.next_counter
+            try:
+                generation.commit(edit, text)
+                break
+            except UnrecognizedData as error:
+                if not is_peer_blocked(error):
+                    raise
+                # What the forged delta waits for is then never made, so no replica applies it.
+                generation.change_peer(self._new_peer())
+        peer, counters = generation.document.peer, (start, generation.next_counter)
+        size = len(text.encode())
+        self._unsent.append(OwnEdit(edit, found, next(self._serials), peer, counters, size))
 
     def outgoing(self) -> OutgoingDelta | None:
         """The oldest edits without an acknowledgement, as a delta that may be sent repeatedly."""
@@ -208,14 +220,13 @@ class Replica:
             if self._resend or not self._unsent:
                 return self._resend
             batch: list[OwnEdit] = []
-            size = 0
+            size, peer = 0, self._unsent[0].peer
             for own in self._unsent:
                 size += own.size
-                if batch and size > BATCH_BYTES:
+                if batch and (size > BATCH_BYTES or own.peer != peer):
                     break
                 batch.append(own)
             self._mark_sent(batch)
-            peer = self.generation.document.peer
             data = self.generation.delta(
                 {peer: batch[0].counters[0]}, {peer: batch[-1].counters[1]}
             )
@@ -270,8 +281,8 @@ class Replica:
             if new.base.id == self.generation.base.id:
                 self.merge(deltas)
                 known = self.generation.document.clock()
-                if self._unsent and not self._resend:
-                    known[self.generation.document.peer] = self._unsent[0].counters[0]
+                if not self._resend:
+                    known |= {own.peer: own.counters[0] for own in reversed(self._unsent)}
             else:
                 if new.base.id in self._previous:
                     new.merge([self._previous[new.base.id]])
