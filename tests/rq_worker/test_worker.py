@@ -71,6 +71,19 @@ def test_a_job_cannot_change_the_connection_of_the_next(
     assert [result.return_value for result in job.results()] == [1]
 
 
+@pytest.mark.parametrize("worker_class", ["rq.Worker", "rq.SimpleWorker"])
+def test_a_fork_of_a_job_records_no_outcome(
+    new_worker: NewWorker, queue: Queue, worker_class: str
+) -> None:
+    """It has the job's claim, and would commit its own end before the job does."""
+    forking, following = queue.enqueue("jobs.forks"), queue.enqueue("jobs.add", 1, 2)
+
+    assert new_worker("--burst", "--rq-worker-class", worker_class).wait() == 0
+
+    assert [result.return_value for result in forking.results()] == [[3, 1, 0]]
+    assert result_of(following) == 3
+
+
 def test_a_busy_worker_leaves_jobs_in_rq(new_worker: NewWorker, queue: Queue) -> None:
     """So `rq info` counts them, `cancel` finds them, and any other worker can take them."""
     worker = new_worker()

@@ -264,6 +264,11 @@ class ClaimingWorker(_RQWorker):
         self.death_penalty_class = horse.timeout_class(self.death_penalty_class)
         super().main_work_horse(job, queue)
 
+    def perform_job(self, *args: Any, **kwargs: Any) -> bool:
+        """Run a job, in a horse or in a worker without horses."""
+        self.death_penalty_class = horse.exiting_forks(self.death_penalty_class)
+        return super().perform_job(*args, **kwargs)
+
     def wait_for_horse(self) -> Any:
         """Wait until the horse has ended. A job whose task was cancelled counts as stopped."""
         ended = super().wait_for_horse()

@@ -12,9 +12,10 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final
 
-from rq.timeouts import UnixSignalDeathPenalty
+from rq.timeouts import BaseDeathPenalty, UnixSignalDeathPenalty
 
 from coordq import clock
+from coordq.runtime.executor.containment.process_exit import exit_fork
 
 SIGNAL_GRACE_S: Final = 2.0
 """How long after its timeout a job may take to notice RQ's signal."""
@@ -26,7 +27,20 @@ _shared_deadline: Final = mmap.mmap(-1, _DEADLINE.size)
 """The deadline of the running job or callback; forks share it."""
 
 
-class WatchedDeathPenalty(UnixSignalDeathPenalty):
+class _ExitsForks(BaseDeathPenalty):
+    """Ends a fork that leaves a job or a callback: RQ would go on in it, and record its outcome."""
+
+    def __enter__(self) -> None:
+        self._pid = os.getpid()
+        super().__enter__()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> Any:
+        if os.getpid() != self._pid:
+            exit_fork(error)
+        return super().__exit__(kind, error, traceback)
+
+
+class WatchedDeathPenalty(_ExitsForks, UnixSignalDeathPenalty):
     """RQ's timeout, which others can watch: C code may never let its signal handler run."""
 
     def setup_death_penalty(self) -> None:
@@ -48,6 +62,13 @@ class WatchedDeathPenalty(UnixSignalDeathPenalty):
 def timeout_class(death_penalty: Any) -> Any:
     """The class for timeouts in a horse: ours in place of RQ's default, else the given one."""
     return WatchedDeathPenalty if death_penalty is UnixSignalDeathPenalty else death_penalty
+
+
+def exiting_forks(death_penalty: Any) -> Any:
+    """A class for timeouts that also ends forks. RQ runs all of the user's code within one."""
+    if issubclass(death_penalty, _ExitsForks):
+        return death_penalty
+    return type(death_penalty.__name__, (_ExitsForks, death_penalty), {})
 
 
 def deadline() -> float:

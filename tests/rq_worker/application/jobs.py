@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 import time
+from functools import partial
 from typing import Any
 
 import rq
@@ -53,6 +55,16 @@ def gated(gate: str = "gate") -> int:
         except Exception:  # noqa: BLE001, S110 - the tests restart Redis
             pass
         time.sleep(0.02)
+
+
+def forks() -> list[int]:
+    """Returns the exit codes of three forks: one exits, one raises, one returns."""
+    codes = []
+    for end in (partial(sys.exit, 3), partial(int, "no number"), os.getpid):
+        if (pid := os.fork()) == 0:
+            return [end()]
+        codes.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+    return codes
 
 
 def gated_with_subprocess() -> int:

@@ -16,12 +16,11 @@ import weakref
 from collections.abc import Collection
 from contextlib import nullcontext
 from types import FrameType
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from coordq.blocking_waits import blocking_call_hook, wait_observer
 from coordq.runtime.executor.containment import event_loop
-from coordq.runtime.executor.containment.process_exit import flush_output
-from coordq.terminal import traceback_lines, write_lines
+from coordq.runtime.executor.containment.process_exit import exit_fork, flush_output
 
 _CALLERS: Final = (
     "coordq.runtime.",
@@ -119,25 +118,9 @@ class _ExitTracer:
         if event == "return":
             operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
             if operation.startswith("RETURN"):
-                _exit(None)
+                exit_fork(None)
             advice = "coordq: a forked process cannot await on the worker's loop: use asyncio.run."
-            _exit(self._error or SystemExit(advice))
+            exit_fork(self._error or SystemExit(advice))
         if not self._is_users:
-            _exit(self._error)
+            exit_fork(self._error)
         return self
-
-
-def _exit(error: BaseException | None) -> NoReturn:
-    """Exit as a program does that ends with `error`, but without the worker's exit handlers."""
-    code = 0 if error is None else 1
-    try:
-        if not isinstance(error, SystemExit):
-            if error is not None:
-                write_lines(traceback_lines(error), sys.stderr)
-        elif isinstance(error.code, int | None):
-            code = (error.code or 0) % 256
-        else:
-            write_lines([str(error.code)], sys.stderr)
-        flush_output()
-    finally:
-        os._exit(code)

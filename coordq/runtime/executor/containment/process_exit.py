@@ -12,6 +12,7 @@ import threading
 from typing import Final, NoReturn
 
 from coordq.background_tasks import BackgroundTasks
+from coordq.terminal import traceback_lines, write_lines
 
 LEFTOVERS_S: Final = 2.0
 """How long an exit waits for what handlers have left running."""
@@ -26,6 +27,22 @@ def flush_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()
+
+
+def exit_fork(error: BaseException | None) -> NoReturn:
+    """Exit as a program does that ends with `error`, but without the worker's exit handlers."""
+    code = 0 if error is None else 1
+    try:
+        if not isinstance(error, SystemExit):
+            if error is not None:
+                write_lines(traceback_lines(error), sys.stderr)
+        elif isinstance(error.code, int | None):
+            code = (error.code or 0) % 256
+        else:
+            write_lines([str(error.code)], sys.stderr)
+        flush_output()
+    finally:
+        os._exit(code)
 
 
 def exit_now(code: int) -> NoReturn:
