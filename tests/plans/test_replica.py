@@ -46,6 +46,26 @@ def test_every_value_arrives_as_it_was_written() -> None:
         assert found["estimate"] == 5400
 
 
+@pytest.mark.parametrize("batch", [1, 2, 3, 7])
+def test_replicas_of_a_process_get_each_edit_once(batch: int) -> None:
+    """They share what is decoded; large deltas and texts between the others are not shared."""
+    ada, bob = new_replica("ada"), new_replica("bob")
+    deltas = []
+    for number, size in enumerate([1, 5000, 1, 1, 5000, 1, 1]):
+        ada.plan.add(f"t{number}", fields={"f": "x" * size}, description="text" * (number == 3))
+        ada.plan.counter("c").add(1)
+        deltas += send(ada)
+    for delta in deltas[:-1]:
+        bob.merge([delta])
+    cy = new_replica("cy")
+
+    for start in range(0, len(deltas), batch):
+        assert cy.merge(deltas[: start + batch]) == 0
+
+    assert cy.generation.log == ada.generation.log
+    assert cy.digest() == ada.digest()
+
+
 @pytest.mark.parametrize("trimmed", [False, True])
 def test_shared_values_merge(*, trimmed: bool) -> None:
     """An addition wins over a removal, amounts add up exactly, and keys are independent."""

@@ -27,7 +27,7 @@ from coordq.errors import ClientClosed, CoordqError, RedisFull, RedisUnreachable
 from coordq.state.plans.records import PlanChange
 
 R = TypeVar("R")
-BATCH_PAUSE_MAX_S: Final = 0.02
+BATCH_PAUSE_MAX_S: Final = 0.05
 SEALED_PAUSE_S: Final = 0.02
 RETRY_S: Final = 0.5
 CLOSE_TRIM_S: Final = 10.0

@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple
 from pydantic_core import from_json
 
 from coordq.errors import InvalidSetting, UnrecognizedData
+from coordq.state.plans import decoded_deltas
+from coordq.state.plans.decoded_deltas import Span
 
 WAITING_MAX: Final = 10_000
 """Batches of deltas that may wait for a predecessor."""
@@ -99,18 +101,24 @@ class LoroDocument:
         self._attached_doc().peer_id = self.peer
         self._had_gap = False
 
-    def _import_each(self, blobs: Iterable[bytes]) -> Clock:
-        """Imports blobs, and returns for each peer the end of its changes that lack earlier ones.
+    def _import_each(self, blobs: Sequence[bytes]) -> tuple[list[Span], Clock]:
+        """Imports blobs. It avoids loro's `import_batch`, which decodes each blob twice.
 
-        It avoids loro's `import_batch`, which decodes each blob twice.
+        Returns what they have added, unless they are too many to be kept; and for each peer the end
+        of its changes that lack earlier ones.
         """
+        spans: list[Span] = []
         ends: Clock = {}
         self._doc.detach()  # so the values are computed only when they are needed
         for blob in blobs:
-            if (pending := self._doc.import_(blob).pending) is not None:
+            status = self._doc.import_(blob)
+            if len(blobs) <= decoded_deltas.DELTAS_MAX:
+                for peer, (start, end) in status.success.inner().items():
+                    spans.append((blob, peer, start, end))
+            if (pending := status.pending) is not None:
                 for peer, (_, end) in pending.inner().items():
                     ends[peer] = max(end, ends.get(peer, 0))
-        return ends
+        return spans, ends
 
     def _attached_doc(self) -> Any:
         """The document with its values up to date. Edits are read from its log, without them."""
@@ -288,18 +296,18 @@ class LoroDocument:
     @_converted_errors()
     def _import(self, blobs: tuple[bytes, ...]) -> ImportResult:
         before = self._doc.oplog_vv
-        pending = self._import_each(blobs)
+        spans, pending = self._import_each(blobs)
         after = self._doc.oplog_vv
         if after.get_last(self.peer) != before.get_last(self.peer):
             raise ValueError("a delta claims to come from this replica")
-        log = from_json(self._doc.export_json_updates(before, after))
-        imported = self._read(log)
+        self._had_gap |= bool(pending)
+        imported = self._added_since(before, () if self._had_gap else spans)
         if pending and len(self._waiting) < WAITING_MAX:
             self._waiting[blobs] = pending
-        self._had_gap |= bool(pending)
-        if log["changes"] and self._had_gap:  # what was applied is not what these blobs have
+        has_added = not before.includes_vv(after)
+        if has_added and self._had_gap:  # what was applied is not what these blobs have
             self._applied.append(self._doc.export(self._loro.ExportMode.Updates(before)))
-        elif log["changes"]:
+        elif has_added:
             self._applied += blobs
         if self._waiting:
             clock = self.clock()
@@ -307,6 +315,22 @@ class LoroDocument:
                 batch: ends for batch, ends in self._waiting.items() if not includes(clock, ends)
             }
         return imported
+
+    def _added_since(self, before: Any, spans: Sequence[Span]) -> ImportResult:
+        """What the document has more than a version vector. spans: the same by delta, or none."""
+        known, ends, others = decoded_deltas.find(spans)
+        if spans and not others:
+            return ImportResult(sorted(known), set())
+        start = self._loro.VersionVector()
+        start.merge(before)
+        for peer, end in ends.items():
+            start.set_end(self._loro.ID(peer, end))
+        edits, texts = self._read(
+            from_json(self._doc.export_json_updates(start, self._doc.oplog_vv))
+        )
+        if others and not texts:  # each replica must read its texts itself
+            decoded_deltas.keep(others, edits)
+        return ImportResult(sorted(edits + known) if known else edits, texts)
 
     def _read(self, log: dict[str, Any]) -> ImportResult:
         edits, items = [], set()
