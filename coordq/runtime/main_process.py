@@ -43,8 +43,8 @@ def main_runner(
 ) -> Iterator[asyncio.Runner]:
     """A runner for the main thread, whose loop may handle signals.
 
-    asyncio closes the socket for signals before it stops to write to it, and prints a traceback if
-    one comes in between.
+    asyncio closes its wakeup socket for signals before it unregisters it. A signal in between
+    would print a traceback.
     """
     with asyncio.Runner(loop_factory=loop_factory) as runner:
         try:

@@ -66,6 +66,21 @@ def test_replicas_of_a_process_get_each_edit_once(batch: int) -> None:
     assert cy.digest() == ada.digest()
 
 
+def test_replicas_of_a_process_may_know_different_parts_of_a_delta() -> None:
+    """What one has decoded of a delta is not all that the next one needs, or is more."""
+    ada, deltas = new_replica("ada"), []
+    for _ in range(3):
+        ada.plan.counter("c").add(1)
+        deltas += send(ada)
+
+    for number, known in enumerate((1, 0, 2, 1, 3)):
+        other = new_replica(f"r{number}")
+        other.merge(deltas[:known])
+        other.merge([ada.full_delta()])
+
+        assert other.generation.log == ada.generation.log
+
+
 @pytest.mark.parametrize("trimmed", [False, True])
 def test_shared_values_merge(*, trimmed: bool) -> None:
     """An addition wins over a removal, amounts add up exactly, and keys are independent."""

@@ -192,15 +192,10 @@ class MessageConsumer:
     def _begin(self, consumer: ShardConsumer, taken: Sequence[ReceivedEntry]) -> None:
         now = clock.monotonic()
         for received in taken:
-            try:
-                if self._open:
-                    self._dispatch(consumer, received, now)
-                else:
-                    consumer.settle("r", received)
-            except Exception as error:  # noqa: BLE001 - a bug of ours must not keep messages held
-                _log.exception("a message of %s could not be given to a listener", received.group)
-                why = f"internal: {error}"[:REASON_MAX]
-                consumer.settle("n", received, delay_ms=RETRY_MS, reason=why)
+            if self._open:
+                self._dispatch(consumer, received, now)
+            else:
+                consumer.settle("r", received)
         self._dispatcher.start_ready()
 
     def _dispatch(self, consumer: ShardConsumer, received: ReceivedEntry, now: float) -> None:
@@ -209,25 +204,34 @@ class MessageConsumer:
         if not messages:
             consumer.settle("d", received, reason=UNREADABLE)
         entry = ReceivedEntryState(received, len(messages), now)
-        group = self._stand_ins.own_group(received.group)
         for nth, message in enumerate(messages):
-            listener = self.groups.own_listener(group, message.channel, message.kind)
-            if group != received.group and self._is_duplicate_broadcast(received.group, message):
-                why = f"the agent is away, and its stand-in {group} gets the broadcast itself"
-                self._end_message(consumer, entry, "x", reason=why)
-            elif (message.sender or received.suspicion) and (
-                why := self._refusal(received, message)
-            ):
-                self._refusals.start(self._give_up(consumer, entry, message, why))
-            elif message.turn and message.kind in SYSTEM and not (listener and listener.kind):
-                # joins and leaves are only for those who listen to them
-                self._end_message(consumer, entry, "a")
-            elif listener is None:
-                self._refusals.start(self._pass_on(consumer, entry, message))
-            else:
-                claim = message_claim(message, listener, entry, nth=nth, shard=consumer.shard)
-                claim.max_deliveries = self.groups.max_deliveries.get(group, 0)
-                self._queue_or_defer(consumer, claim)
+            try:
+                self._dispatch_message(consumer, entry, message, nth)
+            except Exception as error:  # noqa: BLE001 - a bug of ours must not keep it held
+                _log.exception("message %s could not be given to a listener", printable(message.id))
+                why = f"internal: {error}"[:REASON_MAX]
+                self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=why)
+
+    def _dispatch_message(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, nth: int
+    ) -> None:
+        received = entry.received
+        group = self._stand_ins.own_group(received.group)
+        listener = self.groups.own_listener(group, message.channel, message.kind)
+        if group != received.group and self._is_duplicate_broadcast(received.group, message):
+            why = f"the agent is away, and its stand-in {group} gets the broadcast itself"
+            self._end_message(consumer, entry, "x", reason=why)
+        elif (message.sender or received.suspicion) and (why := self._refusal(received, message)):
+            self._refusals.start(self._give_up(consumer, entry, message, why))
+        elif message.turn and message.kind in SYSTEM and not (listener and listener.kind):
+            # joins and leaves are only for those who listen to them
+            self._end_message(consumer, entry, "a")
+        elif listener is None:
+            self._refusals.start(self._pass_on(consumer, entry, message))
+        else:
+            claim = message_claim(message, listener, entry, nth=nth, shard=consumer.shard)
+            claim.max_deliveries = self.groups.max_deliveries.get(group, 0)
+            self._queue_or_defer(consumer, claim)
 
     def _queue_or_defer(self, consumer: ShardConsumer, one: MessageClaim) -> None:
         received = one.entry.received

@@ -266,7 +266,7 @@ class ClaimingWorker(_RQWorker):
 
     def perform_job(self, *args: Any, **kwargs: Any) -> bool:
         """Run a job, in a horse or in a worker without horses."""
-        self.death_penalty_class = horse.exiting_forks(self.death_penalty_class)
+        self.death_penalty_class = horse.with_fork_exit(self.death_penalty_class)
         return super().perform_job(*args, **kwargs)
 
     def wait_for_horse(self) -> Any:

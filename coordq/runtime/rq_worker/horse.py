@@ -10,12 +10,17 @@ import struct
 import sys
 from contextlib import suppress
 from types import FrameType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from rq.timeouts import BaseDeathPenalty, UnixSignalDeathPenalty
+from rq.timeouts import UnixSignalDeathPenalty
 
 from coordq import clock
 from coordq.runtime.executor.containment.process_exit import exit_fork
+
+if TYPE_CHECKING:
+    from rq.timeouts import BaseDeathPenalty as _RQDeathPenalty
+else:
+    _RQDeathPenalty = object
 
 SIGNAL_GRACE_S: Final = 2.0
 """How long after its timeout a job may take to notice RQ's signal."""
@@ -27,7 +32,7 @@ _shared_deadline: Final = mmap.mmap(-1, _DEADLINE.size)
 """The deadline of the running job or callback; forks share it."""
 
 
-class _ExitsForks(BaseDeathPenalty):
+class _ExitsForks(_RQDeathPenalty):
     """Ends a fork that leaves a job or a callback: RQ would go on in it, and record its outcome."""
 
     def __enter__(self) -> None:
@@ -64,9 +69,9 @@ def timeout_class(death_penalty: Any) -> Any:
     return WatchedDeathPenalty if death_penalty is UnixSignalDeathPenalty else death_penalty
 
 
-def exiting_forks(death_penalty: Any) -> Any:
-    """A class for timeouts that also ends forks. RQ runs all of the user's code within one."""
-    if issubclass(death_penalty, _ExitsForks):
+def with_fork_exit(death_penalty: Any) -> Any:
+    """The timeout class, but forks exit at the end of its block. Jobs and callbacks run in one."""
+    if not isinstance(death_penalty, type) or issubclass(death_penalty, _ExitsForks):
         return death_penalty
     return type(death_penalty.__name__, (_ExitsForks, death_penalty), {})
 

@@ -62,10 +62,10 @@ class LostWrites:
         self._new_in_snapshot, self._new = [], []
         if not own_items:
             keys, self._of_others = [*self._of_others, *keys], []
-        peer = self._generation.document.peer
+        own = self._generation.document.own_peers
         for key in keys:
             lost, kept = self._pairs[key]
-            if own_items and peer not in (lost.position.peer, kept.position.peer):
+            if own_items and lost.position.peer not in own and kept.position.peer not in own:
                 self._of_others.append(key)
             elif is_unsent(lost.edit) or is_unsent(kept.edit):
                 self._new.append(key)
@@ -74,10 +74,10 @@ class LostWrites:
         return taken
 
     def _check(self, *, own_items: bool = False) -> None:
-        log, peer = self._generation.log, self._generation.document.peer
+        log, own = self._generation.log, self._generation.document.own_peers
         for new in log[self._read :]:
             self._unchecked[new.write.item].append(new)
-            if new.position.peer == peer:
+            if new.position.peer in own:
                 self._own_items.add(new.write.item)
         self._read = len(log)
         items = sorted(self._unchecked.keys() & self._own_items if own_items else self._unchecked)

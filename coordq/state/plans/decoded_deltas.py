@@ -20,7 +20,8 @@ _edits: Final[dict[Span, list[Edit]]] = {}
 def find(spans: Iterable[Span]) -> tuple[list[Edit], dict[int, int], list[Span]]:
     """Returns the known edits, the counter at which they end for each peer, and the other spans.
 
-    spans: without gaps, and in the order of their counters for each peer.
+    spans: without gaps, and in the order of their counters for each peer. After a peer's first
+    span that is not known, its later ones count as unknown too.
     """
     known: list[Edit] = []
     ends, others, stopped = {}, [], set()

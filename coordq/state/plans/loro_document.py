@@ -64,7 +64,7 @@ def _converted_errors() -> Iterator[None]:
 
 
 def is_peer_blocked(error: UnrecognizedData) -> bool:
-    """Whether loro has refused to begin an edit because a waiting delta names this peer's future.
+    """Whether loro has refused an edit because a waiting delta refers to this peer's next ones.
 
     Only a forged delta does. loro does not tell which one, nor before the edit.
     """
@@ -80,6 +80,8 @@ class LoroDocument:
     def __init__(self, peer: int, texts: bytes = b"") -> None:
         self._loro = _import_loro()
         self.peer = peer
+        self.own_peers = {peer}
+        """Also the earlier ones, see `change_peer`."""
         self._texts = texts
         self._applied: list[bytes] = []
         self._unsaved: tuple[int, int] | None = None
@@ -104,8 +106,8 @@ class LoroDocument:
     def _import_each(self, blobs: Sequence[bytes]) -> tuple[list[Span], Clock]:
         """Imports blobs. It avoids loro's `import_batch`, which decodes each blob twice.
 
-        Returns what they have added, unless they are too many to be kept; and for each peer the end
-        of its changes that lack earlier ones.
+        Returns the spans that were added (none for more than DELTAS_MAX blobs), and for each peer
+        the end of its changes that lack earlier ones.
         """
         spans: list[Span] = []
         ends: Clock = {}
@@ -253,6 +255,7 @@ class LoroDocument:
         if self._unsaved:
             self._save(*self._unsaved)
         self._attached_doc().peer_id = self.peer = peer
+        self.own_peers.add(peer)
 
     def _save(self, start: int, end: int) -> None:
         self._unsaved = None
@@ -317,7 +320,7 @@ class LoroDocument:
         return imported
 
     def _added_since(self, before: Any, spans: Sequence[Span]) -> ImportResult:
-        """What the document has more than a version vector. spans: the same by delta, or none."""
+        """The edits and texts since `before`. spans: what each delta added; () skips the cache."""
         known, ends, others = decoded_deltas.find(spans)
         if spans and not others:
             return ImportResult(sorted(known), set())

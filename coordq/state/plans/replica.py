@@ -208,7 +208,7 @@ class Replica:
             except UnrecognizedData as error:
                 if not is_peer_blocked(error):
                     raise
-                # What the forged delta waits for is then never made, so no replica applies it.
+                # The old peer edits no more, so the forged delta never gets what it depends on.
                 generation.change_peer(self._new_peer())
         peer, counters = generation.document.peer, (start, generation.next_counter)
         size = len(text.encode())
