@@ -209,8 +209,7 @@ class MessageConsumer:
                 self._dispatch_message(consumer, entry, message, nth)
             except Exception as error:  # noqa: BLE001 - a bug of ours must not keep it held
                 _log.exception("message %s could not be given to a listener", printable(message.id))
-                why = f"internal: {error}"[:REASON_MAX]
-                self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=why)
+                self._retry_after_internal_error(consumer, entry, error)
 
     def _dispatch_message(
         self, consumer: ShardConsumer, entry: ReceivedEntryState, message: Message, nth: int
@@ -376,9 +375,14 @@ class MessageConsumer:
             raise
         except Exception as error:  # noqa: BLE001 - a bug of ours must not lose the message
             _log.exception("message %s (%s) could not be handled", one.id, one.name)
-            why = f"internal: {error}"[:REASON_MAX]
-            self._end_message(consumer, one.entry, "n", delay_ms=RETRY_MS, reason=why)
+            self._retry_after_internal_error(consumer, one.entry, error)
             return False
+
+    def _retry_after_internal_error(
+        self, consumer: ShardConsumer, entry: ReceivedEntryState, error: Exception
+    ) -> None:
+        why = f"internal: {error}"[:REASON_MAX]
+        self._end_message(consumer, entry, "n", delay_ms=RETRY_MS, reason=why)
 
     async def _answer(self, one: MessageClaim, outcome: TaskOutcome) -> str:
         """Reply with the handler's result, or with the error if it failed for good.

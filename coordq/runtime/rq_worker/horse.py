@@ -32,7 +32,7 @@ _shared_deadline: Final = mmap.mmap(-1, _DEADLINE.size)
 """The deadline of the running job or callback; forks share it."""
 
 
-class _ExitsForks(_RQDeathPenalty):
+class _ForkExitMixin(_RQDeathPenalty):
     """Ends a fork that leaves a job or a callback: RQ would go on in it, and record its outcome."""
 
     def __enter__(self) -> None:
@@ -45,7 +45,7 @@ class _ExitsForks(_RQDeathPenalty):
         return super().__exit__(kind, error, traceback)
 
 
-class WatchedDeathPenalty(_ExitsForks, UnixSignalDeathPenalty):
+class WatchedDeathPenalty(_ForkExitMixin, UnixSignalDeathPenalty):
     """RQ's timeout, which others can watch: C code may never let its signal handler run."""
 
     def setup_death_penalty(self) -> None:
@@ -71,9 +71,9 @@ def timeout_class(death_penalty: Any) -> Any:
 
 def with_fork_exit(death_penalty: Any) -> Any:
     """The timeout class, but forks exit at the end of its block. Jobs and callbacks run in one."""
-    if not isinstance(death_penalty, type) or issubclass(death_penalty, _ExitsForks):
+    if not isinstance(death_penalty, type) or issubclass(death_penalty, _ForkExitMixin):
         return death_penalty
-    return type(death_penalty.__name__, (_ExitsForks, death_penalty), {})
+    return type(death_penalty.__name__, (_ForkExitMixin, death_penalty), {})
 
 
 def deadline() -> float:

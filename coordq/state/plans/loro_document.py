@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 from pydantic_core import from_json
 
 from coordq.errors import InvalidSetting, UnrecognizedData
-from coordq.state.plans import decoded_deltas
-from coordq.state.plans.decoded_deltas import Span
+from coordq.state.plans import delta_cache
+from coordq.state.plans.delta_cache import Span
 
 WAITING_MAX: Final = 10_000
 """Batches of deltas that may wait for a predecessor."""
@@ -106,7 +106,7 @@ class LoroDocument:
     def _import_each(self, blobs: Sequence[bytes]) -> tuple[list[Span], Clock]:
         """Imports blobs. It avoids loro's `import_batch`, which decodes each blob twice.
 
-        Returns the spans that were added (none for more than DELTAS_MAX blobs), and for each peer
+        Returns the spans that were added (none for more than SPANS_MAX blobs), and for each peer
         the end of its changes that lack earlier ones.
         """
         spans: list[Span] = []
@@ -114,7 +114,7 @@ class LoroDocument:
         self._doc.detach()  # so the values are computed only when they are needed
         for blob in blobs:
             status = self._doc.import_(blob)
-            if len(blobs) <= decoded_deltas.DELTAS_MAX:
+            if len(blobs) <= delta_cache.SPANS_MAX:
                 for peer, (start, end) in status.success.inner().items():
                     spans.append((blob, peer, start, end))
             if (pending := status.pending) is not None:
@@ -252,19 +252,18 @@ class LoroDocument:
     @_converted_errors()
     def change_peer(self, peer: int) -> None:
         """Makes the next edits as another peer, whose counters start at 0."""
-        if self._unsaved:
-            self._save(*self._unsaved)
+        self._save_own_edits()
         self._attached_doc().peer_id = self.peer = peer
         self.own_peers.add(peer)
 
-    def _save(self, start: int, end: int) -> None:
-        self._unsaved = None
-        self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: end}))
+    def _save_own_edits(self) -> None:
+        if self._unsaved:
+            (start, end), self._unsaved = self._unsaved, None
+            self._applied.append(_HEADER + self.export({self.peer: start}, {self.peer: end}))
 
     def merge(self, deltas: Sequence[bytes]) -> tuple[list[ImportResult], int]:
         """Imports deltas. Returns what they have added, and how many of them were refused."""
-        if self._unsaved:
-            self._save(*self._unsaved)
+        self._save_own_edits()
         blobs = tuple(_HEADER + delta for delta in deltas if delta[4:6] == _UPDATES_MODE)
         refused = len(deltas) - len(blobs)
         try:
@@ -321,9 +320,9 @@ class LoroDocument:
 
     def _added_since(self, before: Any, spans: Sequence[Span]) -> ImportResult:
         """The edits and texts since `before`. spans: what each delta added; () skips the cache."""
-        known, ends, others = decoded_deltas.find(spans)
-        if spans and not others:
-            return ImportResult(sorted(known), set())
+        cached, ends, misses = delta_cache.lookup(spans)
+        if spans and not misses:
+            return ImportResult(sorted(cached), set())
         start = self._loro.VersionVector()
         start.merge(before)
         for peer, end in ends.items():
@@ -331,9 +330,9 @@ class LoroDocument:
         edits, texts = self._read(
             from_json(self._doc.export_json_updates(start, self._doc.oplog_vv))
         )
-        if others and not texts:  # each replica must read its texts itself
-            decoded_deltas.keep(others, edits)
-        return ImportResult(sorted(edits + known) if known else edits, texts)
+        if misses and not texts:  # each replica must read its texts itself
+            delta_cache.store(misses, edits)
+        return ImportResult(sorted(edits + cached) if cached else edits, texts)
 
     def _read(self, log: dict[str, Any]) -> ImportResult:
         edits, items = [], set()

@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-DELTAS_MAX: Final = 1024
+SPANS_MAX: Final = 1024
 DELTA_BYTES_MAX: Final = 2048
 
 Span = tuple[bytes, int, int, int]
@@ -17,28 +17,28 @@ Edit = tuple[Any, Any]
 _edits: Final[dict[Span, list[Edit]]] = {}
 
 
-def find(spans: Iterable[Span]) -> tuple[list[Edit], dict[int, int], list[Span]]:
-    """Returns the known edits, the counter at which they end for each peer, and the other spans.
+def lookup(spans: Iterable[Span]) -> tuple[list[Edit], dict[int, int], list[Span]]:
+    """Returns the cached edits, the counter at which they end for each peer, and the misses.
 
     spans: without gaps, and in the order of their counters for each peer. After a peer's first
-    span that is not known, its later ones count as unknown too.
+    miss, its later spans count as misses too.
     """
-    known: list[Edit] = []
-    ends, others, stopped = {}, [], set()
+    cached: list[Edit] = []
+    ends, misses, missed_peers = {}, [], set()
     for span in spans:
         _, peer, _, end = span
-        if peer not in stopped and (edits := _edits.get(span)) is not None:
-            known += edits
+        if peer not in missed_peers and (edits := _edits.get(span)) is not None:
+            cached += edits
             ends[peer] = end
         else:
-            stopped.add(peer)
-            others.append(span)
-    return known, ends, others
+            missed_peers.add(peer)
+            misses.append(span)
+    return cached, ends, misses
 
 
-def keep(spans: Sequence[Span], edits: Iterable[Edit]) -> None:
-    """Keeps the sorted edits of the spans that `find` did not know."""
-    if len(_edits) + len(spans) > DELTAS_MAX:
+def store(spans: Sequence[Span], edits: Iterable[Edit]) -> None:
+    """Caches the sorted edits of the spans that `lookup` has missed."""
+    if len(_edits) + len(spans) > SPANS_MAX:
         _edits.clear()
     by_peer: dict[int, deque[Edit]] = defaultdict(deque)
     for edit in edits:
