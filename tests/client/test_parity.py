@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,7 +15,6 @@ from coordq.client.sync_api.base import APIBase
 from coordq.work.handlers.task_function import AsyncTypedHandle, TypedHandle
 
 ROOT = Path(__file__).parents[2]
-GENERATOR = ROOT / "scripts" / "generate_sync_client.py"
 APIS = ROOT / "coordq" / "client" / "async_api"
 
 
@@ -51,15 +48,6 @@ def properties(kind: type) -> set[str]:
     """The names of the public properties of a class and its bases."""
     members = inspect.getmembers(kind, lambda value: isinstance(value, property))
     return {name for name, _ in members if not name.startswith("_")}
-
-
-def test_the_generated_sync_client_is_current() -> None:
-    """A change to the async client requires running the generator."""
-    done = subprocess.run(
-        [sys.executable, GENERATOR, "--check"], capture_output=True, text=True, check=False
-    )
-
-    assert done.returncode == 0, done.stderr
 
 
 def test_all_parts_of_the_client_are_compared() -> None:

@@ -34,7 +34,7 @@ class Shell:
         self.folder = folder
         self.environment = {**os.environ, "COORDQ_URL": url, "COLUMNS": "100"}
 
-    def start(self, *args: str) -> subprocess.Popen[str]:
+    def start(self, *args: str, stderr: int = subprocess.STDOUT) -> subprocess.Popen[str]:
         """Starts a command in the background."""
         return subprocess.Popen(
             [sys.executable, "-m", "coordq", *args],
@@ -42,8 +42,15 @@ class Shell:
             cwd=self.folder,
             text=True,
             stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
+            stderr=stderr,
         )
+
+    def stdout(self, *args: str) -> str:
+        """Runs a command that must succeed, and returns what a pipe would get: no hints."""
+        process = self.start(*args, stderr=subprocess.PIPE)
+        output, hints = process.communicate(timeout=120)
+        assert process.returncode == 0, hints
+        return output.strip()
 
     def __call__(self, *args: str, code: int = 0) -> str:
         """Runs a command, checks that it exits with `code`, and returns its output.
