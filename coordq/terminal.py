@@ -2,7 +2,7 @@
 
 Names, senders, errors and logs are written by others. All plain output and all logs go through
 `write_lines`; tables and live views go through `interfaces/views/console.py`. Both escape with
-`printable`. tests/project/test_output.py checks that the package has no other way.
+`printable`. tests/lint/test_output.py checks that the package has no other way.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Read by scripts/demo, scripts/test and .ci/run, not run by itself:  . scripts/_setup.sh
+# Read by the other shell scripts and .ci/run, not run by itself:  . scripts/_setup.sh
 #
 # set_up EXTRAS makes .venv at the top of the checkout and installs coordq into it, in place
 # (editable), with the versions that constraints.txt names: nobody else's release breaks this one.

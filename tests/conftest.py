@@ -28,10 +28,12 @@ from xdist.scheduler import LoadFileScheduling
 from benchmarks.state.postgres_server import MISSING, PostgresServer, find_postgres
 from coordq.engine.redis_binary import bundled_binary
 from tests.clusters import Cluster
-from tests.forms import FULL, only_in_long_form
+from tests.levels import forbid_in_quick_tests
 from tests.proxy import LossyProxy
 from tests.replicas import SentinelGroup
 from tests.servers import Server, any_binary, binary_on_path
+
+collect_ignore = ["lint"]  # scripts/lint names this folder
 
 # How long an example takes depends on the machine: no test fails for it. A test's own settings
 # are added to these.
@@ -85,26 +87,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def _deselects_tests(config: pytest.Config) -> bool:
-    """Whether this is the short form of all suites, and not a run that chooses its tests."""
-    by_path = config.args_source is pytest.Config.ArgsSource.ARGS
-    return not (FULL or by_path or config.option.keyword or config.option.markexpr)
-
-
-def pytest_report_header(config: pytest.Config) -> list[str]:
-    """Says that tests are left out: with `-n`, pytest does not."""
-    note = "short form: leaves out some tests (tests/forms.py); FULL_SUITES=1 runs all"
-    return [note] if _deselects_tests(config) else []
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leaves out what only the long form runs."""
-    if _deselects_tests(config):
-        left_out = only_in_long_form(item.nodeid for item in items)
-        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in left_out])
-        items[:] = [item for item in items if item.nodeid not in left_out]
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Runs a test that is a coroutine function on an event loop of its own."""
@@ -125,15 +107,12 @@ def _plain_environment() -> None:
 
 @pytest.fixture(autouse=True)
 def _restore_logging() -> Iterator[None]:
-    """A command run in this process sets up logging of its own, import-linter's disables ours."""
+    """A command run in this process sets up logging of its own."""
     logger = logging.getLogger("coordq")
     before = logger.level, logger.propagate, list(logger.handlers)
     yield
     logger.setLevel(before[0])
     logger.propagate, logger.handlers = before[1], before[2]
-    for name, known in logging.root.manager.loggerDict.items():
-        if name.startswith("coordq") and isinstance(known, logging.Logger):
-            known.disabled = False
 
 
 @pytest.fixture
@@ -151,7 +130,7 @@ def server_binary() -> Path:
     return binary
 
 
-@pytest.fixture(scope="module", params=["bundled", "on PATH"])
+@pytest.fixture(scope="module", params=["bundled", pytest.param("on PATH", marks=pytest.mark.long)])
 def each_binary(request: pytest.FixtureRequest) -> Path:
     """Valkey 9, which embedded:// runs, and what is on PATH: their behaviour differs."""
     binary = bundled_binary() if request.param == "bundled" else binary_on_path()
@@ -220,6 +199,8 @@ def proxy(redis_server: Server) -> Iterator[LossyProxy]:
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[PostgresServer]:
     """A Postgres with pgvector. Without one the test is skipped, or fails with REQUIRE_POSTGRES."""
+    forbid_in_quick_tests("Postgres")
+    pytest.importorskip("psycopg")
     programs = find_postgres()
     if programs is None:
         if os.environ.get("REQUIRE_POSTGRES"):

@@ -11,6 +11,8 @@ from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
 from coordq.fleet.balance.factory import KINDS
 
+pytestmark = pytest.mark.long
+
 
 def test_every_goal_has_its_figure(monkeypatch: pytest.MonkeyPatch) -> None:
     """A misspelt name would hold for ever."""

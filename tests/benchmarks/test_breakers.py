@@ -8,6 +8,8 @@ from benchmarks import breakers
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
 
+pytestmark = pytest.mark.long
+
 
 def test_the_benchmark_of_breakers_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small, so that it stays whole between two real runs."""

@@ -6,8 +6,9 @@ import pytest
 
 from benchmarks.state import claims, clocks
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.live
+
 def test_no_claim_by_role_is_lost(redis_url: str) -> None:
     """Each way hands out each task once, or the benchmark raises."""
     figures = claims.contention(redis_url, 3, 10)

@@ -9,7 +9,7 @@ from coordq.client.client import connect
 from coordq.engine import keys
 from coordq.ids import new_id
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.long
 
 
 def test_every_shard_has_a_primary_of_its_own(server_binary: object) -> None:

@@ -10,6 +10,8 @@ from benchmarks.report import GOALS
 from coordq.client.client import connect
 from coordq.work.flow.plan import FlowPlan
 
+pytestmark = pytest.mark.long
+
 
 def edges(plan: FlowPlan) -> dict[str, int]:
     """The number of parents of each step, by key, in order."""
@@ -46,7 +48,6 @@ def test_overlapping_periods_are_counted(spans: list[tuple[float, float]], most:
     assert limits.most_at_once(spans) == most
 
 
-@pytest.mark.live
 def test_direct_calls_run_all_tasks() -> None:
     """All tasks are run, in order; otherwise the cost would be that of fewer tasks."""
     with BenchmarkServer() as server, connect(server.url) as client:

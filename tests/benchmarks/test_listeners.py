@@ -8,7 +8,7 @@ from benchmarks import listeners, tasks
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.report import GOALS
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.long
 
 
 def test_every_goal_of_listeners_has_its_figure(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from benchmarks.coordination import overhead, thousand_agents
 from benchmarks.redis_server import BenchmarkServer
 from tests.consensus.stores import require_etcd
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

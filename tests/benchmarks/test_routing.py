@@ -11,6 +11,8 @@ from benchmarks.routing_data import (
     tuning_set,
 )
 
+pytestmark = pytest.mark.long
+
 
 def test_a_thousand_routes_have_phrases_of_their_own() -> None:
     """Else a search would be over less than is said."""

@@ -7,7 +7,7 @@ import pytest
 from benchmarks import sessions
 from benchmarks.redis_server import BenchmarkServer
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.long
 
 
 def test_each_shape_has_a_rate_and_a_latency(monkeypatch: pytest.MonkeyPatch) -> None:

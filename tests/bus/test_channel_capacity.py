@@ -17,8 +17,6 @@ from coordq.ids import new_id
 from tests.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 def test_the_capacity_depends_on_the_priority(bus: BusShard) -> None:
     """Of 100: 80 low ones, 100 with normal ones, 110 with critical ones."""

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
-
 from coordq.bus.cleanup import RemovedGroup
 from coordq.bus.consumer_group import unsubscribe
 from coordq.engine import bus_keys
 from coordq.work.events import read_entry
 from tests.bus.bus_shard import BusShard
 
-pytestmark = pytest.mark.live
 MINUTE_MS = 60_000
 DAY_MS = 86_400_000
 

@@ -83,7 +83,6 @@ def test_an_absurd_time_does_not_stop_a_message() -> None:
     assert read_clock(["p", 1, {}, {"p": TIME_MAX + 1}, 0], "a").vector is None
 
 
-@pytest.mark.live
 def test_received_messages_are_compared_and_logged(
     redis_url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:

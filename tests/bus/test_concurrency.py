@@ -8,8 +8,6 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-import pytest
-
 from coordq.bus.consumer_group import unsubscribe
 from coordq.bus.exclusive_consumer import acquire_exclusive_consumer
 from coordq.bus.receive import settle_all
@@ -17,7 +15,6 @@ from coordq.engine.sync_engine import open_engine
 from tests.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 PROCESSES = 4
 EACH = 300
 _SPAWN = multiprocessing.get_context("spawn")

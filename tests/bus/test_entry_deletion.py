@@ -7,7 +7,6 @@ import pytest
 from coordq.bus.receive import ack_and_receive
 from tests.bus.bus_shard import BusShard, nonce
 
-pytestmark = pytest.mark.live
 TOPIC = "orders.created"
 MANY = 60
 """Several nodes of a stream, and enough for them to be cut off as wholes."""

@@ -14,8 +14,6 @@ from coordq.bus.exclusive_consumer import (
 from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard
 
-pytestmark = pytest.mark.live
-
 
 def remaining(bus: BusShard, channel: str = "t.x", consumer: str = "r1") -> int:
     """What a channel still has for a consumer."""

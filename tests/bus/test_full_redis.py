@@ -16,8 +16,6 @@ from coordq.errors import RedisFull
 from tests.bus.bus_shard import BusShard
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture(scope="module")
 def server(each_binary: Path) -> Iterator[Server]:

@@ -10,8 +10,6 @@ import pytest
 from coordq.bus.receive import start_deliveries
 from tests.bus.bus_shard import BusShard
 
-pytestmark = pytest.mark.live
-
 
 @pytest.mark.parametrize("seed", range(9))
 def test_no_dead_letter_is_unread(bus: BusShard, seed: int) -> None:

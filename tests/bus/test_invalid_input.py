@@ -17,7 +17,6 @@ from coordq.client.sync_api.bus import BusAPI
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError
 
-pytestmark = pytest.mark.live
 Wrong = Callable[[BusAPI], Any]
 LOOP: list[Any] = []
 LOOP.append(LOOP)

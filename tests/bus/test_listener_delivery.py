@@ -22,8 +22,6 @@ from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 def register(bus: BusShard, worker: str, action: Any, *patterns: str) -> None:
     version = group_version(ConsumerGroup("g", patterns), [])

@@ -13,8 +13,6 @@ from tests.bus.lost_reply_cases import CASES
 from tests.lost_reply import ENGINES, assert_one_effect, uncovered_scripts
 from tests.proxy import LossyProxy
 
-pytestmark = pytest.mark.live
-
 
 @pytest.mark.parametrize("kind", ENGINES)
 @pytest.mark.parametrize("name", CASES)

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
-
 from coordq.bus.consumer_group import ConsumerGroup, subscribe
 from coordq.bus.publish import PublishReply
 from coordq.bus.receive import settle_all
 from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard
-
-pytestmark = pytest.mark.live
-
 
 # -- who hears what ----------------------------------------------------------------------------
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -12,7 +11,6 @@ from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_
 from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard, nonce
 
-pytestmark = pytest.mark.live
 AGENT = st.sampled_from("abcd")
 
 

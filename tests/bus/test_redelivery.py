@@ -10,9 +10,6 @@ from coordq.bus.receive import extend_visibility
 from tests.bus.bus_shard import BusShard
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
-
 # -- giving back -------------------------------------------------------------------------------
 
 

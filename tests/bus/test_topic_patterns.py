@@ -11,7 +11,6 @@ from coordq.engine.sync_engine import Engine
 from coordq.topics import matches
 from tests.bus.bus_shard import BusShard
 
-pytestmark = pytest.mark.live
 word = st.sampled_from(("a", "b", "ab", "a-b", "A_1"))
 topic = st.lists(word, min_size=1, max_size=5).map(".".join)
 pattern = st.builds(

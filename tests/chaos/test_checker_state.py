@@ -151,7 +151,6 @@ def test_the_last_call_of_a_killed_producer_stays_unknown(tmp_path: Path) -> Non
     assert not state.unfinished
 
 
-@pytest.mark.live
 def test_a_replica_that_was_master_for_a_while_ends_a_durable_period() -> None:
     """What it accepted is lost, though the first master has kept its replication id."""
     with Pair() as pair:

@@ -25,7 +25,7 @@ from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 from tests.work.shard_client import task_request
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = pytest.mark.long
 
 
 STAYS, MOVED = 0, 1

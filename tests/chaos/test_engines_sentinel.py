@@ -21,7 +21,7 @@ from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture

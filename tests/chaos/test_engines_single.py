@@ -15,7 +15,8 @@ from tests.runtime.worker_process import started
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = pytest.mark.integration
+
 
 NewServer = Callable[..., Server]
 
@@ -34,6 +35,7 @@ def kinds(client: Client) -> set[str]:
 # -- killed and started again --------------------------------------------------------------------
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("appendfsync", ["always", "everysec"])
 def test_a_redis_killed_under_load_keeps_its_tasks(
     new_server: NewServer, namespace: str, log: ExecutionLog, appendfsync: str

@@ -19,7 +19,8 @@ from tests.chaos.execution_log import ExecutionLog
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = pytest.mark.long
+
 
 NewServer = Callable[..., Server]
 CLIENTS = 300

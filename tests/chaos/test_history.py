@@ -77,7 +77,6 @@ class DyingJournal(Journal):
         super().write(*fields)
 
 
-@pytest.mark.live
 def test_a_restarted_producer_repeats_its_last_flow(
     redis_url: str, namespace: str, tmp_path: Path
 ) -> None:
@@ -113,7 +112,6 @@ def test_the_checker_knows_every_task_of_the_flow() -> None:
 # -- what is left ----------------------------------------------------------------------------------
 
 
-@pytest.mark.live
 def test_the_final_state_is_read(redis_url: str, namespace: str) -> None:
     """A check of the wrong keys would find nothing, and no violation."""
     with coordq.connect(redis_url, namespace=namespace) as client:
@@ -217,7 +215,6 @@ def start_tailer(url: str, namespace: str, path: Path) -> subprocess.Popen[bytes
     return subprocess.Popen(command, env=process_tree.environment())
 
 
-@pytest.mark.live
 def test_a_tailer_reads_to_the_end(redis_url: str, namespace: str, tmp_path: Path) -> None:
     """After SIGTERM it first reads what is left, so the last events are never missing."""
     path = tmp_path / "tail-0.journal"
@@ -241,7 +238,6 @@ def freeze(tailer: subprocess.Popen[bytes], client: Client) -> None:
         client.engine.execute(0, "PING")
 
 
-@pytest.mark.live
 def test_a_tailer_records_a_gap(redis_url: str, namespace: str, tmp_path: Path) -> None:
     """The stream is trimmed: a late reader must not take the rest for the whole."""
     path = tmp_path / "tail-0.journal"

@@ -15,12 +15,10 @@ import pytest
 
 from chaos.planted_bugs import BUGS, copy_code_with_bug
 from chaos.system.process_tree import environment
-from tests.forms import FULL
 from tests.waiting import wait_until
 
-SHORT_FORM = ("no-fence", "ack-on-delivery")
-"""One bug each of tasks and messages: every bug costs the run of a whole fleet."""
-TESTED = tuple(BUGS) if FULL else SHORT_FORM
+pytestmark = [pytest.mark.alone, pytest.mark.long]
+
 FAULTS = ("stop-worker", "stale-leader")
 """The faults that these bugs need to have an effect."""
 SETTINGS: dict[str, Any] = {
@@ -75,11 +73,11 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     is busy with other runs this may not happen, so a run that missed its bug is repeated, almost
     alone.
     """
-    first = sorted((CLEAN, *TESTED), key=lambda bug: bug not in LONG_RUNS)
+    first = sorted((CLEAN, *BUGS), key=lambda bug: bug not in LONG_RUNS)
     folders = {bug: tmp_path_factory.mktemp("chaos") / bug for bug in first}
     _run_all(list(folders.items()), together=PARALLEL_RUNS)
     for again in range(RETRIES):
-        missed = [bug for bug in TESTED if not found_in(folders[bug], bug)]
+        missed = [bug for bug in BUGS if not found_in(folders[bug], bug)]
         folders |= {bug: folders[bug].with_name(f"again-{again}") for bug in missed}
         _run_all([(bug, folders[bug]) for bug in missed], together=2)
     return folders
@@ -145,11 +143,8 @@ def report_in(folder: Path) -> dict[str, Any]:
     return report
 
 
-@pytest.mark.live
-@pytest.mark.slow
-@pytest.mark.chaos
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("bug", TESTED)
+@pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found(bug: str, folders: dict[str, Path]) -> None:
     """The right rule is reported: "something is wrong" would not help anybody."""
     report = report_in(folders[bug])
@@ -158,9 +153,6 @@ def test_a_planted_bug_is_found(bug: str, folders: dict[str, Path]) -> None:
     assert report["violations"][0]["subject"] in report["timelines"]
 
 
-@pytest.mark.live
-@pytest.mark.slow
-@pytest.mark.chaos
 @pytest.mark.timeout(1200)
 def test_the_same_run_without_a_bug_is_clean(folders: dict[str, Path]) -> None:
     """The tests above find the bug, and not the effects of the faults.

@@ -13,8 +13,6 @@ from chaos.system.proxy_client import ProxyClient
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live]
-
 
 @pytest.fixture
 def proxy(tmp_path: Path) -> Iterator[ProxyClient]:

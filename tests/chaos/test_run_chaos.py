@@ -14,6 +14,8 @@ import pytest
 from run_chaos import main
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.long
+
 PROGRAM = [sys.executable, str(Path(__file__).parents[2] / "scripts" / "run_chaos.py")]
 SMALL = ["--tasks", "60", "--faults", "2", "--duration", "2s", "--workers", "1"]
 SMALL += ["--supervisors", "0", "--only", "lost-reply,reset"]
@@ -33,8 +35,6 @@ def processes_of(folder: Path) -> list[int]:
     return found
 
 
-@pytest.mark.live
-@pytest.mark.chaos
 def test_a_run_prints_one_json_document(tmp_path: Path) -> None:
     """It contains everything that the text does."""
     command = [*PROGRAM, *SMALL, "--seed", "4", "--json"]
@@ -53,8 +53,6 @@ def test_a_run_prints_one_json_document(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []  # no journals where there is nothing to prove
 
 
-@pytest.mark.live
-@pytest.mark.chaos
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="needs /proc to look for processes")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_run_leaves_nothing_behind(tmp_path: Path, number: signal.Signals) -> None:

@@ -20,12 +20,11 @@ from chaos.workload.listeners import (
     UNORDERED,
 )
 
+pytestmark = pytest.mark.long
+
 TASKS, FAULTS, KINDS = 5_000, 33, 10
 
 
-@pytest.mark.live
-@pytest.mark.slow
-@pytest.mark.chaos
 @pytest.mark.timeout(600)
 def test_nothing_is_lost_while_everything_fails(tmp_path: Path) -> None:
     """Kills, pauses, cut connections, lost replies, a Redis that dies: every guarantee holds.

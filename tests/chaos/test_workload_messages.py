@@ -76,7 +76,6 @@ def client(redis_url: str, namespace: str) -> Iterator[Client]:
         yield client
 
 
-@pytest.mark.live
 def test_a_restarted_producer_continues(client: Client, tmp_path: Path) -> None:
     """It sends new messages, and opens a new session."""
     for life, done in ((0, 60), (1, 100)):
@@ -98,7 +97,6 @@ def test_a_restarted_producer_continues(client: Client, tmp_path: Path) -> None:
     assert max(turns) <= TURNS
 
 
-@pytest.mark.live
 def test_a_finished_session_is_closed(client: Client, tmp_path: Path) -> None:
     """An agent has at most a thousand sessions, and a turn in a closed one would be a bug.
 
@@ -118,7 +116,6 @@ def test_a_finished_session_is_closed(client: Client, tmp_path: Path) -> None:
     assert session.get().last_turn == 2 * TURNS + 1
 
 
-@pytest.mark.live
 def test_rejected_messages_are_published_later(client: Client, tmp_path: Path) -> None:
     """The first part is acknowledged at once, the rest when somebody has made room."""
     client.bus.set_channel_capacity(BURST_TOPIC, max_entries=BURST_CAPACITY, max_bytes=1_000_000)
@@ -135,7 +132,6 @@ def test_rejected_messages_are_published_later(client: Client, tmp_path: Path) -
     assert bus.rejected >= BURST - BURST_CAPACITY
 
 
-@pytest.mark.live
 def test_a_producer_receives_its_messages_when_all_are_sent(client: Client, tmp_path: Path) -> None:
     """So a critical message always waits behind others, and before some that came later."""
     producer = MessageProducer(3, 0, Journal(tmp_path / "producer-0-0.journal"), 300)
@@ -152,7 +148,6 @@ def test_a_producer_receives_its_messages_when_all_are_sent(client: Client, tmp_
     assert client.bus.group(MAILBOX).counters["handled"] == MESSAGES_PER_ROUND
 
 
-@pytest.mark.live
 def test_a_restarted_producer_receives_messages_that_it_held(
     client: Client, tmp_path: Path
 ) -> None:
@@ -181,7 +176,6 @@ def _entries(client: Client) -> int:
     return sum(view.entries for view in client.bus.channels() if view.name == BURST_TOPIC)
 
 
-@pytest.mark.live
 def test_the_final_state_of_messages_is_read(client: Client) -> None:
     """A check of the wrong keys would find nothing, and no violation."""
     shard = 0

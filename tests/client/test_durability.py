@@ -17,8 +17,6 @@ from coordq.interfaces.cli.root import cli
 from tests.replicas import Pair, SentinelGroup
 from tests.waiting import wait_until_async
 
-pytestmark = pytest.mark.live
-
 agent = Agent("keeper")
 
 
@@ -160,7 +158,7 @@ def test_the_cli_accepts_the_durability_option(pair: Pair, namespace: str) -> No
         assert client.queues.get("default").ready == 3
 
 
-@pytest.mark.chaos
+@pytest.mark.integration
 @pytest.mark.usefixtures("server_binary")
 def test_confirmed_tasks_survive_a_failover(namespace: str) -> None:
     """The primary is killed as soon as the call returns."""

@@ -13,8 +13,6 @@ from coordq.errors import RedisUnreachable, TaskCancelled, WaitTimeout
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def own_server() -> Iterator[Server]:

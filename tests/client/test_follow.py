@@ -23,7 +23,6 @@ from coordq.errors import (
 from coordq.testing import InProcessWorker, run_burst
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
 agent = Agent("counter")
 numbers: queue.Queue[int] = queue.Queue()
 

@@ -90,6 +90,7 @@ def _wait_in_child(client: Client, task_id: str) -> None:
     os._exit(0 if client.tasks.result(task_id, timeout=60) == "child" else 1)
 
 
+@pytest.mark.integration
 def test_parent_and_child_wait_for_their_own_results(client: Client) -> None:
     """Each process has its own mailbox, despite the same client object and thread id."""
     ours, theirs = client.tasks.enqueue("job").id, client.tasks.enqueue("job").id

@@ -12,8 +12,6 @@ from coordq.engine.schema import read_time
 from coordq.ids import created_ms, new_id
 from coordq.work.claim import claim_one
 
-pytestmark = pytest.mark.live
-
 PRODUCER = """
 import asyncio, sys, time
 true_ns = time.time_ns
@@ -32,6 +30,7 @@ else:
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("wrong_s", "kind"), [("-7200", "sync"), ("7200", "async")])
 def test_ids_follow_the_clock_of_redis(
     client: Client, redis_url: str, wrong_s: str, kind: str

@@ -3,6 +3,7 @@
 A test that takes `engine_url` runs once for each: the fake, the embedded server (with the
 Valkey 9 of the wheel), a server (`redis-server` 7 or newer from PATH), a Valkey from PATH,
 four shards on one server and on a Cluster of three, and a Sentinel.
+Only the four shards on one server are a quick test.
 An engine that is missing is skipped, with the reason. Choose some with `-k "cluster or sentinel"`.
 
 Servers are shared by the whole run: isolate a test by its `namespace`.
@@ -24,8 +25,15 @@ from tests.clusters import Cluster
 from tests.replicas import SentinelGroup
 from tests.servers import Server, binary_on_path
 
-ENGINES = ("fake", "embedded", "server", "valkey", "shards", "cluster", "sentinel")
-REAL_ENGINES = ENGINES[1:]
+REAL_ENGINES = (
+    "shards",
+    pytest.param("embedded", marks=pytest.mark.integration),
+    pytest.param("cluster", marks=pytest.mark.integration),
+    pytest.param("server", marks=pytest.mark.long),
+    pytest.param("valkey", marks=pytest.mark.long),
+    pytest.param("sentinel", marks=pytest.mark.long),
+)
+ENGINES = (pytest.param("fake", marks=pytest.mark.integration), *REAL_ENGINES)
 
 
 @pytest.fixture(params=ENGINES)

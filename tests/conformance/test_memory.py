@@ -1,11 +1,8 @@
 """The memory works on every engine."""
 
-import pytest
-
 import coordq
 
 
-@pytest.mark.live
 def test_an_entry_is_added_found_superseded_and_forgotten(engine_url: str, namespace: str) -> None:
     """Each script that a client uses is run."""
     with coordq.connect(engine_url, namespace=namespace) as client:

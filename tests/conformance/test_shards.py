@@ -17,7 +17,6 @@ from coordq.ids import shard_of
 from coordq.testing import InProcessWorker, run_burst
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 agent = Agent("sharded")
 
 

@@ -5,9 +5,13 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from coordq import connect
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 TASKS = 1000
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 
-import pytest
-
 import coordq
 from coordq.client.async_client import AsyncClient
 from coordq.engine import keys
@@ -20,7 +18,6 @@ from coordq.work.events import Event, read_entry
 from coordq.work.heartbeat import HeartbeatReply, HeartbeatRequest, heartbeat
 from tests.proxy import LossyProxy
 
-pytestmark = pytest.mark.live
 HEARTBEAT_MS = 60_000
 PARTITION_EVENTS = ("partition-detected", "read-only", "writable")
 

@@ -16,7 +16,7 @@ import coordq
 from tests.consensus.stores import require_etcd, start_cluster
 
 
-@pytest.fixture(params=["quorum", "etcd"])
+@pytest.fixture(params=["quorum", pytest.param("etcd", marks=pytest.mark.integration)])
 def store_kind(request: pytest.FixtureRequest) -> str:
     """The scheme of each store."""
     if request.param == "etcd":

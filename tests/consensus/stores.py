@@ -14,6 +14,7 @@ from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq.consensus.register import WRITE_ID_BYTES, RegisterWrite
 from coordq.consensus.store import ConsensusStoreProtocol, WriteResult
 from coordq.engine.consensus.open_store import open_store
+from tests.levels import forbid_in_quick_tests
 from tests.waiting import wait_until_async
 
 LONG_S = 60.0
@@ -24,6 +25,7 @@ SHORT_S = 0.3
 
 def require_etcd() -> None:
     """Skips the test if there is no etcd; with REQUIRE_ETCD=1, as in .ci/run, fails it."""
+    forbid_in_quick_tests("etcd")
     if find_etcd() is None:
         end = pytest.fail if os.environ.get("REQUIRE_ETCD") else pytest.skip
         end("no etcd on PATH or in .venv; scripts/install-etcd installs Debian's")

@@ -24,7 +24,6 @@ from coordq.testing import run_burst
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
 
 BAD_INPUTS = [
@@ -190,6 +189,7 @@ def isolated(ctx: Context):
 """
 
 
+@pytest.mark.integration
 @one_store
 def test_handlers_get_the_store_of_their_worker(
     redis_url: str, store_url: str, namespace: str, tmp_path: Path

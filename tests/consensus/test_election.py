@@ -30,7 +30,6 @@ from coordq.errors import (
 from tests.consensus.unreliable_link import two_links
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = pytest.mark.live
 one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
 
 

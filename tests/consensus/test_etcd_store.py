@@ -38,10 +38,9 @@ from tests.consensus.stores import (
     start_cluster,
     wait_for_voters,
 )
-from tests.forms import FULL
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = pytest.mark.integration
 
 
 def one_member(*words: str, **options: Any) -> Any:
@@ -390,7 +389,7 @@ def test_without_pre_vote_it_does() -> None:
         assert return_raises_term(etcd)
 
 
-@pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
+@pytest.mark.long
 async def test_only_root_replaces_a_member_and_may_ask_a_follower() -> None:
     """Some versions of etcd drop the login when a follower passes a promotion on."""
     with start_cluster("etcd", words=["--bcrypt-cost=4"]) as etcd:
@@ -406,7 +405,7 @@ async def test_only_root_replaces_a_member_and_may_ask_a_follower() -> None:
             await wait_for_voters(store, [one for one in etcd.addresses if one != follower])
 
 
-@pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
+@pytest.mark.long
 @pytest.mark.parametrize("clients", [True, False])
 async def test_a_watch_leaves_a_member_that_is_cut_off(
     *, clients: bool, monkeypatch: pytest.MonkeyPatch

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 PROGRAMS = Path(__file__).parents[1] / "tutorial" / "programs"
 
 

@@ -88,6 +88,7 @@ def by_definition(history: list[TimedCall[Any]]) -> bool:
     )
 
 
+@pytest.mark.has_long_form
 def test_the_search_agrees_with_trying_every_order() -> None:
     """Its shortcuts change no verdict, on random histories of which many are good and many bad."""
     choices, verdicts = random.Random(1), Counter[bool]()

@@ -27,7 +27,6 @@ from coordq.errors import (
 )
 from tests.consensus.unreliable_link import two_links
 
-pytestmark = pytest.mark.live
 one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
 
 
@@ -105,6 +104,7 @@ async def test_a_condition_is_judged_by_the_store(store_url: str, namespace: str
                 await b.append([b"[1]"], 1, wrong)
 
 
+@pytest.mark.integration
 def test_a_lost_reply_does_not_append_twice(new_cluster: Callable[..., Any]) -> None:
     """The connections to all voters break after they got the request, one or more times."""
     cluster = new_cluster(proxied=True)

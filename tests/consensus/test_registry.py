@@ -17,7 +17,6 @@ from coordq.errors import (
 )
 from tests.consensus.unreliable_link import two_links
 
-pytestmark = pytest.mark.live
 one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
 
 
@@ -111,6 +110,7 @@ def test_namespaces_groups_and_coordq_have_their_own_keys(store_url: str, namesp
         assert [entry.value for scope in scopes for entry in scope.list()] == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.integration
 def test_a_group_without_a_majority_only_reads_and_recovers(
     consensus: ConsensusGroup, new_cluster: Callable[..., Any]
 ) -> None:
@@ -144,6 +144,7 @@ def test_a_group_without_a_majority_only_reads_and_recovers(
         assert [one.result().value for one in waiting] == [2, 2]
 
 
+@pytest.mark.integration
 @one_store
 def test_voters_are_changed_through_the_client(
     consensus: ConsensusGroup, new_cluster: Callable[..., Any]

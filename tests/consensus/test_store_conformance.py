@@ -34,7 +34,8 @@ from tests.consensus.stores import (
 from tests.forms import FULL
 from tests.waiting import wait_until_async
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = pytest.mark.integration
+
 REPAIRS = {"kill": "restart", "pause": "resume", "cut": "heal"}
 
 
@@ -231,6 +232,7 @@ async def test_a_write_that_took_effect_is_never_a_conflict(voters: Any, namespa
         assert await state(other, key) == (KEPT_WRITE_IDS + 1, b"later")
 
 
+@pytest.mark.has_long_form
 @pytest.mark.parametrize("fault", REPAIRS if FULL else ["pause"])
 async def test_calls_go_on_without_the_first_voter(voters: Any, namespace: str, fault: str) -> None:
     """That holds for a connected client, a new client, and a wait that began before."""
@@ -309,7 +311,7 @@ async def more_writes(history: RegisterHistory) -> None:
     await wait_until_async(lambda: history.written >= goal, what="the clients write")
 
 
-@pytest.mark.slow
+@pytest.mark.has_long_form
 async def test_histories_are_linearizable_under_faults(voters: Any, namespace: str) -> None:
     """Kills, stops, cuts and lost replies hit voters and etcd's leader; at last all are killed."""
     choices, is_etcd = random.Random(1), voters.url.startswith("etcd")
@@ -374,7 +376,7 @@ async def test_four_of_seven_become_a_group_of_four(new_cluster: Any, namespace:
         assert (await put(store, namespace, b"b", 1)).written
 
 
-@pytest.mark.slow
+@pytest.mark.has_long_form
 async def test_voters_come_and_go_under_writes(new_cluster: Any, namespace: str) -> None:
     """A lost voter is replaced. In the long form one is added, and a running one removed."""
     group = new_cluster()

@@ -27,11 +27,9 @@ from tests.consensus.stores import (
     start_cluster,
     wait_for_voters,
 )
-from tests.forms import FULL
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-long_form = pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
+pytestmark = pytest.mark.long
 
 
 def damage(voters: VoterCluster, old: bytes, new: bytes) -> None:
@@ -125,7 +123,7 @@ async def test_a_write_does_not_queue_behind_all_watchers() -> None:
         )
 
 
-@long_form
+@pytest.mark.long
 async def test_a_change_that_makes_progress_outlasts_its_timeout() -> None:
     """A repeated copy starts over, so with one deadline a large store could never be changed."""
     with VoterCluster(proxied=True) as voters:
@@ -163,7 +161,7 @@ async def test_idle_watches_of_etcd_stay_open(monkeypatch: pytest.MonkeyPatch) -
             assert set(await watchers) == {written.register}
 
 
-@long_form
+@pytest.mark.long
 async def test_quick_requests_to_etcd_do_not_starve_a_large_one() -> None:
     """They must not shorten the timeout that the large one has just found too short."""
     with start_cluster("etcd", 1, election_ms=100, proxied=True) as etcd:
@@ -213,7 +211,7 @@ async def replace_with_interruptions(url: str, old: str, new: str, draw: random.
     pytest.fail(f"{old} was never replaced")
 
 
-@long_form
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 async def test_histories_are_linearizable_while_operators_race_under_faults(seed: int) -> None:
     """Three operators, who are interrupted again and again, replace all voters."""

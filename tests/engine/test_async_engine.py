@@ -216,7 +216,6 @@ def test_an_attempt_without_a_server_returns_none(
     run_scenario(scenario, server.url, namespace)
 
 
-@pytest.mark.chaos
 def test_a_frozen_server_times_out(
     new_server: Callable[..., Server], namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

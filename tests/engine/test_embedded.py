@@ -29,7 +29,7 @@ from tests.engine.embedded_helpers import (
 )
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.usefixtures("server_binary")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("server_binary")]
 
 
 # ------------------------------------------------------------------ sharing

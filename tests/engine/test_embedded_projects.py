@@ -12,6 +12,8 @@ import coordq
 from coordq import settings
 from coordq.engine.redis_url import parse
 
+pytestmark = pytest.mark.integration
+
 AGENT = """
 import coordq, os
 agent = coordq.Agent("a")
@@ -61,7 +63,6 @@ def test_subfolders_belong_to_their_project(home: Path, file: str) -> None:
     assert url_in(home / "one/shop/src") == url_in(home / "one/shop") == before
 
 
-@pytest.mark.live
 def test_producer_worker_and_handler_name_the_same_server(home: Path) -> None:
     """The printed URL works from any folder, and a handler's `chdir` does not leave the project."""
     project = home / "one/shop"
@@ -81,7 +82,6 @@ def test_producer_worker_and_handler_name_the_same_server(home: Path) -> None:
     assert f"Redis {url}, namespace main" in worker.stderr
 
 
-@pytest.mark.live
 def test_a_checkout_of_coordq_hides_no_folder_of_the_project(home: Path) -> None:
     """Both have a folder `workers`, and only that of coordq has an `__init__.py`."""
     project = home / "one/shop"

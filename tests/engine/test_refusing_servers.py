@@ -19,8 +19,6 @@ from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request
 
-pytestmark = pytest.mark.live
-
 MakeServer = Callable[..., Server]
 
 

@@ -18,7 +18,7 @@ from tests.proxy import LossyProxy
 from tests.replicas import Pair, cut, resume_replication
 from tests.work.shard_client import ShardClient, task_request
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,8 @@ from tests.replicas import SentinelGroup
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 SHARDS = 4
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 INTERRUPTED = """
 import signal
 from coordq.engine.wire import pack
@@ -20,6 +22,7 @@ for _ in range(200):
 """
 
 
+@pytest.mark.integration
 def test_ctrl_c_while_a_command_is_encoded_is_no_crash() -> None:
     """The program gets its KeyboardInterrupt, and not a segmentation fault in hiredis."""
     assert subprocess.run([sys.executable, "-c", INTERRUPTED], check=False).returncode == 0

@@ -24,7 +24,6 @@ from tests.interfaces.conftest import Shell
 from tests.proxy import LossyProxy
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = pytest.mark.live
 NO_REDIS = "redis://127.0.0.1:1"
 
 

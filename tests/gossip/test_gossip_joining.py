@@ -24,7 +24,7 @@ from coordq.fleet.gossip.local_member import LocalMember
 from tests.gossip.conftest import NewMember, wait_for_event
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
 
 
 def test_a_program_that_starts_while_redis_is_down_gossips(

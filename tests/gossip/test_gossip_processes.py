@@ -14,7 +14,6 @@ import pytest
 from benchmarks import split_network
 from benchmarks.coordination import gossip
 from coordq.client.client import Client
-from tests.forms import FULL
 from tests.gossip.conftest import ANY_PORT, NewMember, healths, wait_for_event
 from tests.interfaces.conftest import Shell
 from tests.proxy import LossyProxy
@@ -24,7 +23,8 @@ from tests.runtime.spawner_process import GROUP, events
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[2]
 HOLD_THE_GIL = """
 import ctypes, sys
@@ -48,6 +48,7 @@ class BusyMember(ProcessTree):
         return [sys.executable, "-c", HOLD_THE_GIL, *self._arguments]
 
 
+@pytest.mark.quick
 def test_a_worker_without_redis_is_cut_off_and_a_killed_one_is_dead(
     client: Client,
     shell: Shell,
@@ -78,6 +79,7 @@ def test_a_worker_without_redis_is_cut_off_and_a_killed_one_is_dead(
     assert "gossip" in events(client, "worker-dead")[-1][2]
 
 
+@pytest.mark.quick
 def test_a_stopped_worker_is_dead_in_gossip_and_keeps_its_claim(
     client: Client, tmp_path: Path, new_worker: NewWorker, new_supervisor: NewSupervisor
 ) -> None:
@@ -132,8 +134,7 @@ def test_a_fleet_has_one_member_for_each_worker_and_its_supervisor(
     wait_until(lambda: "every member answers a datagram" in shell("doctor").stdout)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fault", ["split", *(["long-split"] if FULL else [])])
+@pytest.mark.parametrize("fault", ["split", pytest.param("long-split", marks=pytest.mark.long)])
 def test_faults_of_the_network(tmp_path: Path, fault: str) -> None:
     """Doctor finds blocked UDP; a split of gossip alone heals, and costs no claim."""
     done = subprocess.run(
@@ -151,6 +152,7 @@ def test_faults_of_the_network(tmp_path: Path, fault: str) -> None:
         pytest.skip("blocked UDP was not tested: install nftables")
 
 
+@pytest.mark.long
 def test_the_benchmarks_run() -> None:
     """In a tiny form, so that they keep working."""
     times = gossip.convergence((6,), rounds=1, processes=1)

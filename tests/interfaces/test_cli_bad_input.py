@@ -204,6 +204,7 @@ def test_errors_of_variables_name_the_option(shell: Shell, value: str) -> None:
     assert "--health-port" in result.stderr
 
 
+@pytest.mark.integration
 def test_arguments_must_be_unicode(shell: Shell, stored: Stored) -> None:
     """A shell can pass any bytes."""
     before = stored()
@@ -270,6 +271,7 @@ def test_unexpected_errors_are_one_line(shell: Shell, monkeypatch: pytest.Monkey
     assert "Traceback" in shell("list", COORDQ_DEBUG="1").stderr
 
 
+@pytest.mark.integration
 def test_ctrl_c_is_quiet(shell: Shell, client: Client) -> None:
     """The exit code is 130, as shells expect, and there is no traceback."""
     client.tasks.enqueue("echo", {})

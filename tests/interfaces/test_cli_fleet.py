@@ -15,8 +15,6 @@ from coordq.fleet.spawner_registry import inbox_name, list_spawners, register_sp
 from tests.interfaces.conftest import Shell
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 FILE = """
 [groups.mail]
 targets = ["./agents"]

@@ -150,6 +150,7 @@ def test_help_needs_no_redis(words: list[str]) -> None:
     assert "Exit codes" in result.output
 
 
+@pytest.mark.integration
 def test_help_loads_nothing_heavy() -> None:
     """--help has a budget of 300 ms, which importing rich, pydantic and redis would use up."""
     code = (
@@ -186,6 +187,7 @@ def test_completion_prints_a_script(shell: Shell, name: str) -> None:
     assert "_COORDQ_COMPLETE" in result.stdout
 
 
+@pytest.mark.integration
 def test_completion_completes() -> None:
     """Completion requests must pass through coordq's own main()."""
     environment = {

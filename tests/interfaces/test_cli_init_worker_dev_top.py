@@ -24,6 +24,8 @@ from coordq.fleet.election import SupervisorInfo, get_leader
 from tests.interfaces.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 HELLO = """
 from coordq import Agent
 

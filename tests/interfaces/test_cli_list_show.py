@@ -101,6 +101,7 @@ def test_logs(shell: Shell, client: Client) -> None:
     assert json.loads(shell("logs", handle.id, "--json").stdout.splitlines()[0]) == {"line": "one"}
 
 
+@pytest.mark.integration
 def test_logs_follow_until_the_end(shell: Shell, client: Client) -> None:
     """--follow ends with the task, so scripts can use it."""
     handle = client.tasks.enqueue("echo", {})
@@ -170,6 +171,7 @@ def test_events_are_filtered(shell: Shell, client: Client, dead_letter: Callable
     assert found("-n", "0") == []
 
 
+@pytest.mark.integration
 def test_events_follow(shell: Shell, client: Client) -> None:
     """No event is lost or printed twice."""
     first = client.tasks.enqueue("echo", {}).id
@@ -229,6 +231,7 @@ def test_worker_info_of_other_versions() -> None:
         assert len(worker_rows([WorkerView("w", 1, info)])[0]) == len(WORKER_COLUMNS)
 
 
+@pytest.mark.integration
 def test_a_broken_pipe_is_quiet(shell: Shell, client: Client) -> None:
     """`coordq list | head -1` prints no error."""
     client.tasks.enqueue_many([("echo", {"n": at}) for at in range(3000)])

@@ -11,7 +11,6 @@ import pytest
 from coordq.client.client import Client
 from tests.interfaces.conftest import Shell
 
-pytestmark = pytest.mark.live
 UNKNOWN = "0" * 32
 
 

@@ -155,6 +155,7 @@ def follow(shell: Shell, *words: str) -> subprocess.Popen[str]:
     )
 
 
+@pytest.mark.integration
 def test_follow_until_the_session_is_closed(session: Session, shell: Shell) -> None:
     """New turns are printed at once."""
     session.say("before")
@@ -172,6 +173,7 @@ def test_follow_until_the_session_is_closed(session: Session, shell: Shell) -> N
         assert process.wait(60) == 0
 
 
+@pytest.mark.integration
 def test_follow_as_json(session: Session, shell: Shell) -> None:
     """Each turn is one line."""
     for number in range(3):
@@ -184,6 +186,7 @@ def test_follow_as_json(session: Session, shell: Shell) -> None:
     assert [json.loads(line)["body"] for line in done.stdout.splitlines()] == [1, 2]
 
 
+@pytest.mark.integration
 def test_ctrl_c_ends_follow(session: Session, shell: Shell) -> None:
     """The exit code is 130, and the session stays open."""
     session.say("hello")

@@ -64,6 +64,7 @@ def test_used_port_is_refused(shell: Shell, stored: Stored) -> None:
     assert stored() == before
 
 
+@pytest.mark.integration
 def test_options_and_variables_reach_the_supervisor(shell: Shell, client: Client) -> None:
     """SIGTERM ends it and removes it from the list."""
     process = subprocess.Popen(

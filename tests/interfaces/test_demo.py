@@ -20,6 +20,8 @@ from coordq.interfaces.demo.task_history import TaskHistory
 from coordq.work.events import Event
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(run.__file__).resolve().parents[3]
 
 
@@ -194,7 +196,6 @@ def command_line(process: Path) -> str:
         return ""
 
 
-@pytest.mark.chaos
 def test_demo_loses_no_task(tmp_path: Path, tree: Path) -> None:
     """The whole demo with a small project."""
     process = start(tmp_path, "--path", str(tree), "--processes", "2", "--json")
@@ -217,7 +218,6 @@ def test_demo_loses_no_task(tmp_path: Path, tree: Path) -> None:
     wait_until(lambda: left_behind(tmp_path) == [], what="everything to be gone")
 
 
-@pytest.mark.chaos
 def test_demo_without_a_terminal(tmp_path: Path, tree: Path) -> None:
     """It prints lines without colours."""
     process = start(tmp_path, "--path", str(tree), "--processes", "2")
@@ -233,7 +233,6 @@ def test_demo_without_a_terminal(tmp_path: Path, tree: Path) -> None:
     assert "0 lost" in out
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_interrupted_demo_ends_its_processes(tmp_path: Path, number: int) -> None:
     """Redis, the worker and its child processes."""

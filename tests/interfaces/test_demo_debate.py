@@ -13,6 +13,8 @@ from coordq.interfaces.demo.debate import run_debate
 from coordq.interfaces.demo.debaters import NAMES, argue, choose_position, leading_position
 from coordq.interfaces.demo.passages import Corpus, Passage, read
 
+pytestmark = pytest.mark.integration
+
 TEXTS = {
     "asyncio.md": "A task waits for another task by awaiting it, and nothing else is blocked.",
     "threading.md": "A thread waits for another thread by joining it, which may block for ever.",
@@ -89,9 +91,6 @@ def test_missing_corpus_is_refused(tmp_path: Path) -> None:
         run_debate(corpus=tmp_path / "nowhere")
 
 
-@pytest.mark.slow
-@pytest.mark.chaos
-@pytest.mark.live
 def test_debate_with_a_killed_agent(
     corpus: Path, redis_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

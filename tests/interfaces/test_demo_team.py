@@ -10,7 +10,7 @@ import pytest
 import coordq
 from tests.interfaces.conftest import Shell
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
 
 
 def test_the_team_does_better_with_memory(shell: Shell, redis_url: str) -> None:

@@ -21,8 +21,6 @@ from tests.memory.at_work_support import client_fixture as client_fixture  # noq
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 def test_it_knows_the_present_and_the_past_without_any_add(client: Client) -> None:
     """No supervisor runs, and nothing is copied into the memory."""
@@ -209,6 +207,7 @@ def test_the_commands_answer_as_text_and_as_json(client: Client, redis_url: str)
             assert (done.exit_code, expected in done.output) == (0, True), (line, done.output)
 
 
+@pytest.mark.long
 def test_the_end_to_end_benchmark_runs(redis_url: str, namespace: str) -> None:
     """It checks by itself that a second client sees every step."""
     figures = end_to_end.measure(f"{redis_url}?ns={namespace}", tasks=3, entries=2)

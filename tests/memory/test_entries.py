@@ -22,8 +22,6 @@ from coordq.state.memory.entry import ENTRY_BYTES_MAX
 from tests.models import encoder
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:
@@ -200,6 +198,7 @@ def test_vectors_are_made_by_searches_shared_and_named(client: Client, redis_url
     assert (memory.embed(), memory.using(embedder="lexical").embed()) == (0, 4)
 
 
+@pytest.mark.integration
 def test_the_model_finds_an_entry_that_shares_no_word(memory: MemoryAPI) -> None:
     """They are less similar than routing demands. An entry on another subject is left out."""
     memory = memory.using(embedder=encoder())
@@ -218,10 +217,12 @@ def test_a_vector_does_not_make_an_entry_newer(memory: MemoryAPI) -> None:
     assert [one.id for one in memory.search()] == added[::-1]
 
 
+@pytest.mark.integration
 def test_without_its_model_a_search_goes_by_words_and_says_so(
     memory: MemoryAPI, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Once in the log, and in the statistics."""
+    pytest.importorskip("onnxruntime")
     monkeypatch.setenv("COORDQ_SEMANTIC_MODEL", "./no-such-model")
     memory = memory.using(embedder="semantic")
     memory.add("fact")

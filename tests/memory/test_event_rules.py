@@ -29,8 +29,6 @@ from tests.proxy import LossyProxy
 from tests.runtime.supervisor_process import SupervisorProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 def kept(client: Client) -> list[str]:
     """The task of each entry, as often as the entry was added."""

@@ -16,7 +16,6 @@ from coordq.state.memory.entry import new_entry
 from tests.memory.test_tiers import SETTING, Tiers
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
 MAXMEMORY = 4 * 2**20
 
 

@@ -9,7 +9,6 @@ from contextlib import closing
 from itertools import count
 from pathlib import Path
 
-import psycopg
 import pytest
 
 from benchmarks.state.postgres_server import PostgresServer
@@ -20,7 +19,7 @@ from coordq.state.memory.retention import TierLimits
 from tests.clusters import Cluster
 from tests.memory.test_tiers import SETTING, Tiers
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
@@ -36,6 +35,8 @@ def test_postgres_may_end_its_sessions_before_any_step(
     tiers: Tiers, postgres: PostgresServer
 ) -> None:
     """As a restart does. Neither the leader nor a client sees an error."""
+    import psycopg  # the quick tests do not have it
+
     end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'coordq'"
     tiers.memory.add("fact", importance=0)
     with psycopg.connect(postgres.url, autocommit=True) as db:

@@ -15,25 +15,30 @@ import numpy as np
 import pytest
 
 from benchmarks.state.postgres_server import PostgresServer
-from coordq.engine.memory.postgres_store import PostgresStore
 from coordq.engine.memory.rows import TOMBSTONE_US, MemoryRow, RowFilter, pack_vector
 from coordq.engine.memory.rows import MemoryStoreProtocol as Store
 from coordq.engine.memory.sqlite_store import SQLiteStore
 from coordq.errors import ColdStoreUnreachable
 
-pytestmark = pytest.mark.live
 ALL = RowFilter()
 EAST, NORTH = pack_vector([1, 0]), pack_vector([0, 1])
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+def postgres_store(url: str, namespace: str) -> Store:
+    """Imports psycopg, which the quick tests do not have, only when it is needed."""
+    from coordq.engine.memory.postgres_store import PostgresStore
+
+    return PostgresStore(url, namespace)
+
+
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.integration)])
 def connect(
     request: pytest.FixtureRequest, tmp_path: Path, namespace: str
 ) -> Iterator[Callable[[], Store]]:
     url = request.getfixturevalue("postgres").url if request.param == "postgres" else ""
 
     def connect() -> Store:
-        store = PostgresStore(url, namespace) if url else SQLiteStore(tmp_path / "cold.db")
+        store = postgres_store(url, namespace) if url else SQLiteStore(tmp_path / "cold.db")
         stack.callback(store.close)
         return store
 
@@ -190,12 +195,12 @@ def test_a_forked_child_has_its_own_connection(store: Store) -> None:
 def test_postgres_is_used_again_after_a_crash(postgres: PostgresServer, namespace: str) -> None:
     """The error has no password, and a connection from before the crash is replaced silently."""
     url = postgres.url.replace("@", ":hunter2@")
-    with closing(PostgresStore(url, namespace)) as store:
+    with closing(postgres_store(url, namespace)) as store:
         store.put([row("a")])
         postgres.crash()
         try:
             with pytest.raises(ColdStoreUnreachable, match="cannot be used") as raised:
-                PostgresStore(url, namespace).get("a")
+                postgres_store(url, namespace).get("a")
         finally:
             postgres.start()
 
@@ -205,7 +210,7 @@ def test_postgres_is_used_again_after_a_crash(postgres: PostgresServer, namespac
 
 def test_a_frozen_postgres_ends_in_an_error(postgres: PostgresServer, namespace: str) -> None:
     """Its kernel still answers, so no timeout of TCP would."""
-    with closing(PostgresStore(postgres.url, namespace)) as store:
+    with closing(postgres_store(postgres.url, namespace)) as store:
         store.put([row("a")])
         assert store._connection is not None
         store._connection.timeout_s, pid = 0.1, store._connection.info.backend_pid

@@ -30,15 +30,14 @@ from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.state.memory import tier_calls
 from coordq.state.memory.entry import StoredEntry, new_entry
 from coordq.state.memory.retention import HALF_LIFE_MS, TierLimits, merge_key
-from tests.forms import FULL
 from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 SETTING = "COORDQ_MEMORY_STORE"
-LONG_STORES = ["postgres", "redis"] if FULL else []
-each_store = pytest.mark.parametrize("store", ["sqlite", "postgres", "redis"], indirect=True)
+POSTGRES = pytest.param("postgres", marks=pytest.mark.integration)
+LONG_STORES = [pytest.param(store, marks=pytest.mark.long) for store in ("postgres", "redis")]
+each_store = pytest.mark.parametrize("store", ["sqlite", POSTGRES, "redis"], indirect=True)
 
 
 class Tiers:
@@ -316,9 +315,11 @@ def test_a_client_with_another_store_is_refused(
         assert tiers.memory.stats().cold_store == wrong.memory.stats().cold_store
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("store", ["postgres://ada:hunter2@127.0.0.1:1/db"], indirect=True)
 def test_while_the_store_is_down_nothing_is_lost(tiers: Tiers) -> None:
     """Adding and forgetting go on, and a search says how it can."""
+    pytest.importorskip("psycopg")
     tiers.memory._cold.limits = TierLimits(warm=0)
     tiers.memory.add("stays", importance=0)
     assert tiers.memory.forget(tiers.memory.add("goes").id)
@@ -330,6 +331,7 @@ def test_while_the_store_is_down_nothing_is_lost(tiers: Tiers) -> None:
     assert tiers.found(tiers=["hot", "warm"]) == {"stays": "warm"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "store",
     [
@@ -342,6 +344,7 @@ def test_while_the_store_is_down_nothing_is_lost(tiers: Tiers) -> None:
 )
 def test_a_bad_setting_is_named_but_not_quoted(tiers: Tiers) -> None:
     """It may contain a password."""
+    pytest.importorskip("psycopg")
     with pytest.raises(errors.CoordqError, match=f"{SETTING} .*postgres://") as raised:
         tiers.found()
 
@@ -417,7 +420,7 @@ def test_a_damaged_entry_harms_only_itself(tiers: Tiers) -> None:
     assert tiers.found() == {"vector": "cold", "sound": "cold"}
 
 
-@pytest.mark.parametrize("store", ["sqlite", "postgres"], indirect=True)
+@pytest.mark.parametrize("store", ["sqlite", POSTGRES], indirect=True)
 def test_the_leader_embeds_again_off_its_event_loop(
     tiers: Tiers, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -459,6 +462,7 @@ def test_superseded_rows_do_not_crowd_out_others(tiers: Tiers) -> None:
     assert tiers.run(tiers.cold.open())[0].get([old.id])[old.id].hidden
 
 
+@pytest.mark.integration
 def test_a_real_supervisor_shares_the_file_of_the_embedded_server(tmp_path: Path) -> None:
     """Without any setting, and with several shards. What it moved outlives its kill -9."""
     url = f"embedded://{tmp_path}/data?shards=2"
@@ -475,6 +479,7 @@ def test_a_real_supervisor_shares_the_file_of_the_embedded_server(tmp_path: Path
         assert (tiers.found("trivia"), tiers.rows()) == ({"trivia": "cold"}, ["trivia"])
 
 
+@pytest.mark.long
 def test_the_benchmarks_run(redis_url: str) -> None:
     """In their smallest form."""
     assert len(benchmark.adds(redis_url, (5, 20), count=5)) == 6
@@ -482,7 +487,8 @@ def test_the_benchmarks_run(redis_url: str) -> None:
     assert set(benchmark.duplicates(redis_url, processes=1, facts=20).values()) == {0}
 
 
-@pytest.mark.parametrize("store", ["postgres"], indirect=True)
+@pytest.mark.long
+@pytest.mark.parametrize("store", [POSTGRES], indirect=True)
 def test_the_benchmark_of_postgres_runs(redis_url: str, store: str) -> None:
     """It builds the indexes after the rows."""
     assert len(benchmark.searches(redis_url, hot=0, warm=0, cold=9, count=2, postgres=store)) == 3
@@ -510,7 +516,7 @@ def test_adding_a_merged_entry_counts_for_the_one_that_was_kept(tiers: Tiers) ->
     assert [(one.id, one.count) for one in found] == [(kept.id, 3)]
 
 
-@pytest.mark.parametrize("store", ["sqlite", "postgres"], indirect=True)
+@pytest.mark.parametrize("store", ["sqlite", POSTGRES], indirect=True)
 def test_an_emptied_redis_brings_nothing_back(tiers: Tiers, redis_url: str, namespace: str) -> None:
     """The store learns at once what is gone, and the leader restores before anybody adds."""
     memory = tiers.memory

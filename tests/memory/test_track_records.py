@@ -23,8 +23,6 @@ from tests.memory.at_work_support import claim, prefer, record_all, root, run, r
 from tests.memory.at_work_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 def build_records(client: Client) -> None:
     """Ada and Bob are equally good in all, but at different tasks."""

@@ -25,8 +25,6 @@ from tests.replicas import SentinelGroup, cut
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:
@@ -56,6 +54,7 @@ with fork.Pool(20) as pool:
 """
 
 
+@pytest.mark.has_long_form
 def test_twenty_processes_add_the_same_facts_once(client: Client, redis_url: str) -> None:
     """They are forked from a client that has an index. Each fact is new for one of them."""
     facts = 1000 if FULL else 100
@@ -197,7 +196,7 @@ def test_an_index_follows_a_redis_that_lost_writes(client: Client) -> None:
     assert texts(memory.search()) == ["later", "old"]
 
 
-@pytest.mark.chaos
+@pytest.mark.integration
 @pytest.mark.usefixtures("server_binary")
 def test_a_failover_keeps_what_the_replica_had_and_doubles_nothing() -> None:
     """An add that the replica lacks is lost, also from the index, and can be made again."""
@@ -220,6 +219,7 @@ def test_a_failover_keeps_what_the_replica_had_and_doubles_nothing() -> None:
         assert len(memory.search("fact", limit=100)) == memory.stats().warm == len(facts) + 1
 
 
+@pytest.mark.integration
 def test_forget_behind_sentinel_says_when_there_is_no_replica() -> None:
     """A master that was replaced and does not know it yet loses all that it accepts."""
     with SentinelGroup(down_after_ms=600_000) as group, coordq.connect(group.url) as client:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from coordq.client.plans.operations import new_replica
 from coordq.state.plans.replica import TITLES_PAGE
+
+pytestmark = pytest.mark.integration
 
 
 def test_titles_are_compared_in_pages() -> None:

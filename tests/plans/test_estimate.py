@@ -16,8 +16,6 @@ from coordq.errors import InvalidTime
 from coordq.work.flow.file.parser import parse_file
 from tests.interfaces.conftest import Shell, end
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

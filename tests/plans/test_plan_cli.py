@@ -13,8 +13,6 @@ from coordq import Plan
 from tests.interfaces.conftest import Shell
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def shell(redis_url: str, namespace: str) -> Shell:

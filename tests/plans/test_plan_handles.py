@@ -10,8 +10,6 @@ import coordq
 from coordq import Plan
 from coordq.errors import Conflict
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def plan(redis_url: str, namespace: str) -> Iterator[Plan]:

@@ -24,7 +24,6 @@ from tests.proxy import LossyProxy
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 FLOW = {"name": "ship", "tasks": {"build": {}, "test": {"after": "build"}}}
 each_kind = pytest.mark.parametrize(
     "work",

@@ -20,7 +20,8 @@ from tests.forms import FULL
 from tests.plans.plan_fleet import PlanFleet, settle
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 TRIMMER = """
 import coordq, sys
 plan = coordq.connect(sys.argv[1], namespace=sys.argv[2]).plans.open("p", me=sys.argv[3])
@@ -97,7 +98,8 @@ def test_a_closing_replica_finishes_its_trim(fleet: PlanFleet) -> None:
     assert not fleet.redis.hexists(fleet.root + "plan:p", "trimmer")
 
 
-@pytest.mark.chaos
+@pytest.mark.has_long_form
+@pytest.mark.quick
 def test_racing_and_killed_trimmers_lose_no_edit(fleet: PlanFleet) -> None:
     """Three processes trim all the time, and each is killed while a trim is under way."""
     ada, record = fleet.open("ada", trim_after=10), fleet.root + "plan:p"
@@ -123,6 +125,7 @@ def test_racing_and_killed_trimmers_lose_no_edit(fleet: PlanFleet) -> None:
     assert [fleet.redis.ttl(key) for key in fleet.keys("plan-snapshot:*")].count(-1) == 1
 
 
+@pytest.mark.has_long_form
 def test_forks_of_a_busy_process(fleet: PlanFleet) -> None:
     """A child cannot read a copy that may have half an edit, and does not disturb its parent."""
     forks = 50 if FULL else 3
@@ -134,6 +137,7 @@ def test_forks_of_a_busy_process(fleet: PlanFleet) -> None:
     assert fleet.open("new").counter("children").value == forks
 
 
+@pytest.mark.has_long_form
 def test_a_plan_moves_with_its_slot(cluster: Cluster, namespace: str) -> None:
     """Its keys move one by one, while replicas edit and trim it. None may take it for lost."""
     slot = cluster.slot_of(namespace, shard_of_plan("q", 4))
@@ -153,8 +157,7 @@ def test_a_plan_moves_with_its_slot(cluster: Cluster, namespace: str) -> None:
         assert client.plans.delete(client.plans.list()[0].name)
 
 
-@pytest.mark.chaos
-@pytest.mark.skipif(not FULL, reason="takes seconds; set FULL_SUITES=1")
+@pytest.mark.long
 def test_a_plan_outlives_its_primary(server_binary: Path) -> None:
     """The primary of a Cluster is killed while two replicas edit and trim."""
     with (

@@ -331,6 +331,8 @@ def test_an_invalid_edit_harms_only_itself() -> None:
     assert (bob.digest(), bob.conflicts()) == (ada.digest(), [])
 
 
+@pytest.mark.has_long_form
+@pytest.mark.integration
 def test_forged_deltas_do_not_stop_a_replica() -> None:
     """They pass both checksums, so they reach the native decoder."""
     runs = 3000 if FULL else 150

@@ -25,8 +25,6 @@ from coordq.errors import (
 from tests.plans.plan_fleet import PlanFleet, settle
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 def test_edits_travel_without_a_call(fleet: PlanFleet) -> None:
     """Each watcher sees each change after its start, and ends when the plan is closed."""

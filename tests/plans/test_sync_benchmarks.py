@@ -7,7 +7,7 @@ import pytest
 from benchmarks.report import meets_goal
 from benchmarks.state import plans
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.long
 
 
 def test_the_benchmarks_run(redis_url: str, namespace: str) -> None:

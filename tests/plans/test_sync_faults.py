@@ -28,7 +28,6 @@ from tests.replicas import SentinelGroup, cut
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 WRITER = """
 import coordq, os, signal, sys
 plan = coordq.connect(sys.argv[1], namespace=sys.argv[2]).plans.open("p", me="killed")
@@ -94,6 +93,7 @@ def run_step(fleet: PlanFleet, step: Any) -> Any:
     return fleet.engine.run(step) if isinstance(step, Call) else fleet.execute(*step.words)
 
 
+@pytest.mark.has_long_form
 @pytest.mark.parametrize("seed", range(100 if FULL else 6))
 def test_any_order_of_calls_and_losses_converges(fleet: PlanFleet, seed: int) -> None:
     """Replicas take turns call by call. Replies get lost, and with odd seeds Redis's writes too."""
@@ -129,7 +129,7 @@ def test_any_order_of_calls_and_losses_converges(fleet: PlanFleet, seed: int) ->
     assert [one.replica.plan.counter("n").value for one in replicas] == [edits] * 4
 
 
-@pytest.mark.chaos
+@pytest.mark.integration
 def test_a_writer_is_killed_between_edit_and_send(fleet: PlanFleet) -> None:
     """What was acknowledged stays, no edit arrives in part, and the name can write again."""
     ada = fleet.open("ada", trim_after=10)
@@ -180,8 +180,7 @@ def test_replicas_restore_what_redis_has_lost(fleet: PlanFleet, lost: str) -> No
     assert settle(ada, fleet.open("new")).counter("n").value == 121
 
 
-@pytest.mark.chaos
-@pytest.mark.skipif(not FULL, reason="takes seconds; set FULL_SUITES=1")
+@pytest.mark.long
 def test_a_real_failover_loses_no_edit_that_a_replica_has(server_binary: Path) -> None:
     """A reader sends again what a writer that has left had sent to the old master."""
     with (

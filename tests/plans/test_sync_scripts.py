@@ -13,7 +13,6 @@ from tests.lost_reply import drop_next_reply, run_sync
 from tests.plans.plan_fleet import PlanFleet
 from tests.proxy import LossyProxy
 
-pytestmark = pytest.mark.live
 NEW = calls.PlanCursor("p", 0, "id")
 CREATE = calls.create(NEW, "id", calls.PlanOptions())
 

@@ -70,6 +70,7 @@ def test_a_unit_leaves_time_to_drain(unit: Path) -> None:
     assert float(service["TimeoutStopSec"]) > drain_s + STOP_S
 
 
+@pytest.mark.integration
 @every_unit
 def test_systemd_accepts_a_unit(unit: Path, tmp_path: Path) -> None:
     """Every key is one that it knows."""

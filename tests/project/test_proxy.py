@@ -15,8 +15,6 @@ from tests.proxy import LossyProxy, frame_end
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(proxy: LossyProxy) -> Iterator[redis.Redis]:

@@ -12,6 +12,8 @@ import pytest
 
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 PROGRAMS = (
     *("bench", "calm", "drill", "failover", "generate_sync_client", "measure", "partition"),
@@ -22,6 +24,8 @@ PROGRAMS = (
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_explains_itself(name: str, tmp_path: Path) -> None:
     """--help may be the only documentation that a user finds."""
+    if name == "measure":
+        pytest.importorskip("grimp")
     output = subprocess.run(
         [sys.executable, SCRIPTS / f"{name}.py", "--help"],
         cwd=tmp_path,

@@ -19,10 +19,11 @@ from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.live
 def test_a_server_keeps_its_address_and_data_over_a_kill(new_server: Callable[..., Server]) -> None:
     """A test can kill -9 a server with an append-only file and find everything again."""
     server = new_server(appendonly="yes", appendfsync="always")
@@ -36,7 +37,6 @@ def test_a_server_keeps_its_address_and_data_over_a_kill(new_server: Callable[..
     assert server.ask("GET", "k") == b"v"
 
 
-@pytest.mark.live
 def test_a_paused_server_takes_connections_and_stays_silent(
     new_server: Callable[..., Server],
 ) -> None:
@@ -53,7 +53,6 @@ def test_a_paused_server_takes_connections_and_stays_silent(
     assert server.ask("PING") == b"PONG"
 
 
-@pytest.mark.live
 def test_settings_reach_the_server(new_server: Callable[..., Server]) -> None:
     """At the start from redis.conf, later through CONFIG SET."""
     server = new_server(maxmemory="20mb")
@@ -62,7 +61,6 @@ def test_settings_reach_the_server(new_server: Callable[..., Server]) -> None:
     assert server.ask("CONFIG", "GET", "maxmemory") == [b"maxmemory", b"31457280"]
 
 
-@pytest.mark.live
 def test_the_cluster_serves_every_slot(cluster: Cluster) -> None:
     """Three primaries, 16,384 slots, and a client finds the right one by itself."""
     with redis.RedisCluster(host="127.0.0.1", port=cluster.nodes[0].port) as client:
@@ -72,14 +70,11 @@ def test_the_cluster_serves_every_slot(cluster: Cluster) -> None:
     assert sum(node.ask("DBSIZE") for node in cluster.nodes) >= 20
 
 
-@pytest.mark.live
 def test_the_sentinel_names_the_master(sentinel_group: SentinelGroup) -> None:
     """Clients find the master through it."""
     assert sentinel_group.current_master() == ("127.0.0.1", sentinel_group.master.port)
 
 
-@pytest.mark.live
-@pytest.mark.chaos
 def test_no_server_outlives_a_killed_run(server_binary: Path) -> None:
     """Even SIGKILL of the test run leaves no server behind (Linux)."""
     if sys.platform != "linux":

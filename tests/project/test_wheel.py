@@ -14,6 +14,8 @@ import pytest
 
 import coordq
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).resolve().parents[2]
 MOUNTED = {"coordq.lua": ROOT / "lua", "coordq.workers": ROOT / "workers"}
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "coordq", "lua", "workers")
@@ -61,6 +63,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel, built from a source that is gone afterwards."""
+    pytest.importorskip("build.env")
     out = tmp_path_factory.mktemp("dist")
     options = ("--wheel", "--no-isolation", "--outdir")
     run(sys.executable, "-m", "build", *options, out, source)

@@ -11,6 +11,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from tests.levels import forbid_in_quick_tests
 from tests.servers import dying_with_parent
 
 ROOT = Path(__file__).parents[2]
@@ -19,6 +20,7 @@ MISSING = "RQ's source packages or tools are not installed: run scripts/install-
 
 def installed(name: str) -> Path:
     """A folder of .venv/rq. Without it the test is skipped, or fails with REQUIRE_RQ."""
+    forbid_in_quick_tests("RQ's sources")
     prefix = ROOT / ".venv" / "rq"
     if not (prefix / "installed").exists() or not (prefix / name).exists():
         end = pytest.fail if os.environ.get("REQUIRE_RQ") else pytest.skip

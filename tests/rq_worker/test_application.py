@@ -39,7 +39,8 @@ from tests.runtime.process_tree import ProcessTree
 from tests.servers import HOST, Server, free_port
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.long
+
 
 MAJOR = rq.__version__.partition(".")[0]
 HELLO = "tests.fixtures.say_hello"

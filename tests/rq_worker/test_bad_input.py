@@ -29,7 +29,8 @@ from tests.rq_worker.support import (
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 ADD = ("jobs.add", 1, 2)
 MISSING_CLASS = b"cgone_module\nGone\n)R."

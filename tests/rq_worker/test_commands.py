@@ -37,7 +37,6 @@ from tests.rq_worker.support import (
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 HOUR = timedelta(hours=1)
 
 
@@ -159,6 +158,7 @@ def test_an_interrupted_job_waits_for_a_coordq_worker(
     assert "as abandoned" in shell.line("why", job.id)
 
 
+@pytest.mark.integration
 def test_jobs_on_a_worker_of_rq_point_to_rq(
     shell: Shell, queue: Queue, rq_server: Server, tmp_path: Path
 ) -> None:
@@ -252,6 +252,7 @@ def test_rq_is_mentioned_only_where_it_is(
     assert shell("top", **limited).exit_code == 0
 
 
+@pytest.mark.integration
 def test_the_commands_honour_the_prefix_and_need_no_rq(queue: Queue, rq_server: Server) -> None:
     """An operator's machine has neither rq nor the application."""
     job = queue.enqueue("jobs.pid")

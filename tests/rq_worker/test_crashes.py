@@ -29,8 +29,6 @@ from tests.rq_worker.support import (
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-
 WITH_CALLBACKS = {
     "on_success": Callback("jobs.on_success"),
     "on_failure": Callback("jobs.on_failure"),
@@ -55,6 +53,7 @@ def expire_started_entries(queue: Queue) -> None:
         queue.connection.zadd(key, {entry: time.time() - 5})
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("victim", ["horse", "child", "all"])
 def test_a_killed_job_runs_again(
     new_worker: NewWorker, queue: Queue, client: coordq.Client, victim: str
@@ -126,6 +125,7 @@ def test_with_one_attempt_a_killed_workers_job_is_abandoned(
     assert len(runs(job)) == 2
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("options", [{}, {"result_ttl": 0}, {"retry": Retry(max=1, interval=600)}])
 def test_a_kill_after_the_commit_repeats_nothing(
     new_worker: NewWorker, queue: Queue, client: coordq.Client, options: dict[str, object]
@@ -187,6 +187,7 @@ def test_a_worker_that_lost_its_lease_commits_nothing(new_worker: NewWorker, que
     assert queue.connection.lrange("notes", 0, -1) == [b"once"]
 
 
+@pytest.mark.quick
 def test_a_horse_without_its_lease_schedules_no_retry(new_worker: NewWorker, queue: Queue) -> None:
     """RQ writes the status of a retry outside of the transaction that has the fence."""
     frozen = new_worker(*FAST_LEASE)
@@ -241,6 +242,7 @@ def test_a_job_outlives_a_restart_of_redis(
         assert result_of(queue.enqueue("jobs.add", 1, 2)) == 3
 
 
+@pytest.mark.quick
 def test_a_long_outage_of_all_workers_fails_no_job(new_worker: NewWorker, queue: Queue) -> None:
     """The first worker that starts would clean RQ's started registry."""
     worker = new_worker(*FAST_LEASE)

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from tests.forms import FULL
 from tests.rq_worker.rq_sources import ROOT, installed, python_path
 from tests.rq_worker.support import PlainRQProcess, RQWorkerProcess, in_application
 from tests.servers import Server, dying_with_parent
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.long
+
 
 EXAMPLES_MIN = {"2": 37, "3": 39}
 QUEUES = ("high", "default", "low")
@@ -51,7 +51,7 @@ def run_examples(major: str, worker: tuple[Any, ...], binary: Path, folder: Path
 def test_the_jobs_of_each_example_end_as_they_should(
     major: str, server_binary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With FULL_SUITES=1 their results and callbacks are also compared with `rq worker`'s."""
+    """Their results and callbacks are also compared with `rq worker`'s."""
     write_modules(tmp_path)
     monkeypatch.setenv("PYTHONPATH", python_path(installed(major), tmp_path))
 
@@ -62,5 +62,4 @@ def test_the_jobs_of_each_example_end_as_they_should(
         expected = ["failed" if "div_by_zero" in job["call"] else "finished" for job in jobs]
         assert jobs, place
         assert [job["status"] for job in jobs] == expected, place
-    if FULL:
-        assert outcomes == run_examples(major, RQ, server_binary, tmp_path)
+    assert outcomes == run_examples(major, RQ, server_binary, tmp_path)

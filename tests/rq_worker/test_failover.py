@@ -11,17 +11,11 @@ from rq import Queue
 from rq.command import send_stop_job_command
 from rq.job import Job
 
-from tests.forms import FULL
 from tests.replicas import SentinelGroup, is_master
 from tests.rq_worker.support import NewWorker, result_of, runs, wait_for_run, wait_for_status
 from tests.waiting import wait_until
 
-pytestmark = [
-    pytest.mark.live,
-    pytest.mark.chaos,
-    pytest.mark.timeout(300),
-    pytest.mark.skipif(not FULL, reason="slow: set FULL_SUITES=1"),
-]
+pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
 
 def wait_for_replica(master: redis.Redis) -> None:

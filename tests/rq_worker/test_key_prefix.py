@@ -13,7 +13,8 @@ from tests.rq_worker.rq_sources import installed, python_path
 from tests.rq_worker.support import in_application
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 PRODUCER = """
 import datetime, sys, redis, rq
@@ -43,6 +44,7 @@ def test_a_whole_run_keeps_to_the_prefix(connection: redis.Redis, rq_server: Ser
     assert "killed" in run_python(*coordq, "list", "--queue", "shop:default").stdout
 
 
+@pytest.mark.long
 def test_a_prefix_that_rq_2_ignores_is_refused(
     rq_server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,7 +26,8 @@ from tests.runtime.process_tree import ProcessTree
 from tests.servers import Server, dying_with_parent
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 PAGES = ROOT / "coordq" / "runtime" / "rq_worker"
 COMMON = """
@@ -153,7 +154,6 @@ def check_column(page: str, library: str, folder: Path, url: str) -> None:
                 side.wait_for(lines[-1], ast.literal_eval(value[1]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("page", "library"), COLUMNS)
 def test_each_row_gives_the_value_that_it_names(
     page: str, library: str, server_binary: Path, tmp_path: Path
@@ -163,7 +163,7 @@ def test_each_row_gives_the_value_that_it_names(
         check_column(page, library, tmp_path, server.url)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_row_of_celery_gives_the_value_that_it_names(
     server_binary: Path, tmp_path: Path
 ) -> None:

@@ -35,8 +35,6 @@ from tests.rq_worker.support import APPLICATION, PlainRQProcess
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 ECHO = "rewritten.echo"
 Move = Callable[..., dict[str, Any]]
 
@@ -292,7 +290,6 @@ def test_a_lost_reply_moves_a_job_once(
     assert (report["queued"], list(tasks(client))) == (2, ids)
 
 
-@pytest.mark.chaos
 def test_a_kill_and_a_racing_worker_lose_and_repeat_nothing(
     queue: Queue, client: coordq.Client, move: Move, rq_server: Server, tmp_path: Path
 ) -> None:

@@ -45,7 +45,7 @@ def test_without_rq_the_options_are_our_own() -> None:
     assert "needs --rq" in usage_error("high", "--with-scheduler")
 
 
-@pytest.mark.live
+@pytest.mark.integration
 def test_a_pasted_command_runs_jobs(queue: Queue, rq_server: Server) -> None:
     """Only the queues have to be written in another way."""
     as_json = Queue(connection=queue.connection, serializer="json")

@@ -11,15 +11,11 @@ from rq import Queue, Repeat
 from rq.job import Job
 from rq.version import VERSION
 
-from tests.forms import FULL
 from tests.rq_worker.support import FAST_LEASE, NewWorker, result_of, runs, wait_for_run
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-
 DIES_AFTER_COMMIT = ("--rq-worker-class", "jobs.HorseDiesAfterCommit")
 needs_rq_3 = pytest.mark.skipif(VERSION.startswith("2."), reason="rate limits came with rq 3")
-only_in_full = pytest.mark.skipif(not FULL, reason="slow: set FULL_SUITES=1")
 
 
 def successes(job: Job) -> int:
@@ -34,7 +30,7 @@ def slot_holders(queue: Queue) -> list[str]:
     return [one.decode() for one, _ in queue.connection.zscan_iter("rq:rl:reports:allowed")]
 
 
-@only_in_full
+@pytest.mark.long
 @pytest.mark.parametrize("interval", [0, 1])
 def test_a_repeat_goes_on_once_after_its_worker_is_killed(
     new_worker: NewWorker, queue: Queue, interval: int
@@ -53,7 +49,7 @@ def test_a_repeat_goes_on_once_after_its_worker_is_killed(
     assert queue.count == queue.scheduled_job_registry.count == 0
 
 
-@pytest.mark.parametrize("attempts", ["1", pytest.param("3", marks=only_in_full)])
+@pytest.mark.parametrize("attempts", ["1", pytest.param("3", marks=pytest.mark.long)])
 def test_a_repeat_goes_on_once_after_a_kill_behind_its_commit(
     new_worker: NewWorker, queue: Queue, attempts: str
 ) -> None:
@@ -66,7 +62,7 @@ def test_a_repeat_goes_on_once_after_a_kill_behind_its_commit(
 
 
 @needs_rq_3
-@only_in_full
+@pytest.mark.long
 def test_a_killed_job_keeps_its_slot_until_it_has_run_again(
     new_worker: NewWorker, queue: Queue
 ) -> None:
@@ -89,7 +85,7 @@ def test_a_killed_job_keeps_its_slot_until_it_has_run_again(
 @needs_rq_3
 @pytest.mark.parametrize(
     ("victim", "result_ttl"),
-    [("horse", 500), ("horse", 0), pytest.param("child", 500, marks=only_in_full)],
+    [("horse", 500), ("horse", 0), pytest.param("child", 500, marks=pytest.mark.long)],
 )
 def test_a_kill_behind_the_commit_leaks_no_slot(
     new_worker: NewWorker, queue: Queue, victim: str, result_ttl: int

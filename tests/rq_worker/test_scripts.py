@@ -21,8 +21,6 @@ from coordq.work.heartbeat import release
 from coordq.work.rq_jobs import RQClaimResult, RQQueueKeys
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def engine(rq_server: Server, queue: Queue) -> Iterator[Engine]:  # noqa: ARG001 - emptied first

@@ -9,10 +9,9 @@ import pytest
 from tests.rq_worker.rq_suite.runner import RQSuite
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.alone, pytest.mark.long]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_tests_of_rq_2_pass(rq_server: Server, tmp_path: Path) -> None:
     """The counts show that the tests were found, and that their jobs came from coordq."""

@@ -31,8 +31,6 @@ from tests.rq_worker.support import (
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.mark.parametrize(("arguments", "order"), [((), "hhhlll"), (("--rq-fair",), "hlhlhl")])
 def test_queues_are_emptied_in_order_or_in_turn(
@@ -123,6 +121,7 @@ def test_workers_of_both_kinds_share_a_queue(
     assert {queue.connection.hexists(job.key, "coordq_task") for job in first} == {True, False}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("rq_leads", [True, False])
 def test_scheduled_jobs_run_once_beside_a_scheduler_of_rq(
     new_worker: NewWorker, queue: Queue, rq_server: Server, tmp_path: Path, *, rq_leads: bool

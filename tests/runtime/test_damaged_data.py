@@ -43,7 +43,8 @@ from tests.forms import FULL
 from tests.waiting import wait_until
 from tests.work.shards.sharded_namespace import SHARDS, ShardedNamespace
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+pytestmark = pytest.mark.long
+
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", "1"))
 STRIDE = 1 if FULL or ROUNDS > 1 else 3

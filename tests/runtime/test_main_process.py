@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 SIGNAL_WHILE_CLOSING = """
 import asyncio, signal, sys
 from coordq.runtime.main_process import run_main
@@ -25,6 +27,7 @@ sys.exit(run_main(main()))
 """
 
 
+@pytest.mark.integration
 def test_signal_while_the_loop_closes_prints_no_traceback() -> None:
     """A supervisor that ends by itself may get TERM from its spawner at the same time."""
     command = [sys.executable, "-c", SIGNAL_WHILE_CLOSING]

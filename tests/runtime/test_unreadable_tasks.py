@@ -15,8 +15,6 @@ from tests.waiting import wait_until
 from tests.work.audit.planted_errors import run_audit
 from tests.work.shard_client import ShardClient
 
-pytestmark = pytest.mark.live
-
 OPTIONS = (
     b"t=x",
     b"p=9",
@@ -50,6 +48,7 @@ async def break_commit_loop() -> None:
 """
 
 
+@pytest.mark.quick
 def test_bad_tasks_become_dead_letters_and_their_batch_runs(
     client: Client, new_worker: Any
 ) -> None:

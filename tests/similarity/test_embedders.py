@@ -12,12 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coordq.errors import InvalidEmbedding, InvalidSetting
-from coordq.similarity.embedder import NAMES, Embedder, available, choose, embedded
+from coordq.similarity.embedder import Embedder, available, choose, embedded
 from coordq.similarity.lexical import LexicalEmbedder
 from coordq.similarity.vector_matrix import VectorMatrix
-from tests.models import embedder_named, encoder
+from tests.models import EMBEDDERS, embedder_named, encoder
 
-installed = pytest.mark.parametrize("name", NAMES)
+installed = pytest.mark.parametrize("name", EMBEDDERS)
 
 
 def score(embedder: Embedder, one: str, other: str) -> float:
@@ -39,6 +39,7 @@ def test_similar_texts_have_a_higher_score(name: str) -> None:
     assert near > embedder.threshold > far
 
 
+@pytest.mark.integration
 def test_only_the_model_knows_meaning() -> None:
     """The default compares spelling, the model knows that a car is a vehicle."""
     texts = ("my car is broken", "the vehicle was damaged")
@@ -117,6 +118,7 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert available() == ("lexical",)
 
 
+@pytest.mark.integration
 def test_numpy_is_imported_only_for_routing() -> None:
     """`import coordq` stays fast."""
     code = (

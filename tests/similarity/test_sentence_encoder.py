@@ -17,6 +17,8 @@ from coordq.similarity.embedder import embedded
 from coordq.similarity.sentence_encoder import FILES, MODEL, SentenceEncoder, model_file
 from tests.models import SMALL, encoder
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:

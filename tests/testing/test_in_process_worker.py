@@ -20,7 +20,6 @@ from coordq.errors import InvalidAgent, InvalidOption, TaskCancelled, TaskFailed
 from coordq.testing import InProcessWorker, run_burst
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 agent = Agent("shop")
 
 

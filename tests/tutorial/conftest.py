@@ -7,9 +7,9 @@ producers that have the code.
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
-import re
 import secrets
 import subprocess
 import sys
@@ -19,9 +19,11 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from click.testing import CliRunner
 
 import coordq
 from coordq import Client
+from coordq.interfaces.cli.root import cli
 from tests.waiting import wait_until
 
 collect_ignore = ["example_app"]  # a project of its own: chapter 38 runs its tests
@@ -45,22 +47,26 @@ class Shell:
             stderr=stderr,
         )
 
-    def stdout(self, *args: str) -> str:
-        """Runs a command that must succeed, and returns what a pipe would get: no hints."""
-        process = self.start(*args, stderr=subprocess.PIPE)
-        output, hints = process.communicate(timeout=120)
-        assert process.returncode == 0, hints
-        return output.strip()
-
     def __call__(self, *args: str, code: int = 0) -> str:
-        """Runs a command, checks that it exits with `code`, and returns its output.
+        """Runs a command, and checks that it exits with `code`.
 
-        The line on stderr in which `coordq enqueue` names its Redis is left out.
+        Returns what a pipe would get, without the hints on stderr. If the command is expected to
+        fail, returns its error instead.
         """
-        process = self.start(*args)
-        output, _ = process.communicate(timeout=120)
-        assert process.returncode == code, output
-        return re.sub(r"\Acoordq: Redis \S+, namespace .*\n", "", output).strip()
+        run = self._in_new_process if args[0] == "worker" else self._in_this_process
+        exit_code, stdout, stderr = run(args)
+        assert exit_code == code, stdout + stderr
+        return (stderr if code else stdout).strip()
+
+    def _in_new_process(self, args: tuple[str, ...]) -> tuple[int, str, str]:
+        process = self.start(*args, stderr=subprocess.PIPE)
+        stdout, stderr = process.communicate(timeout=120)
+        return process.returncode, stdout, stderr
+
+    def _in_this_process(self, args: tuple[str, ...]) -> tuple[int, str, str]:
+        with contextlib.chdir(self.folder):
+            result = CliRunner(env=self.environment, catch_exceptions=False).invoke(cli, args)
+        return result.exit_code, result.stdout, result.stderr
 
 
 @pytest.fixture(scope="module")

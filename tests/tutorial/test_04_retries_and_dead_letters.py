@@ -60,7 +60,7 @@ async def retry_later(ctx: Context) -> int:
         raise Retry(after=0.05, reason="the site asked us to wait")
     return ctx.attempt
 '''
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_a_task_that_raises_is_retried(client: Client) -> None:

@@ -26,7 +26,7 @@ async def tick() -> str:
 async def too_slow() -> None:
     await asyncio.sleep(60)
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_a_task_may_be_delayed(client: Client) -> None:

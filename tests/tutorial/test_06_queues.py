@@ -10,6 +10,8 @@ from coordq import Client
 from coordq.errors import QueueFull
 from tests.tutorial.conftest import Shell
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 from pathlib import Path
 

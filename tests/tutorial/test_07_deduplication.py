@@ -12,6 +12,8 @@ import coordq
 from coordq import Client
 from coordq.errors import DuplicateTask
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 from coordq import Agent
 

@@ -22,7 +22,7 @@ agent = Agent("scraper", role="reader", capabilities={"http", "pdf"})
 async def read(url: str) -> str:
     return f"read {url}"
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_a_task_may_require_a_role_and_capabilities(client: Client) -> None:

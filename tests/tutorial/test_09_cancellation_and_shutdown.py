@@ -12,6 +12,8 @@ from coordq.errors import TaskCancelled
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = '''
 import asyncio
 import os
@@ -102,7 +104,6 @@ def test_unfinished_tasks_are_requeued_after_the_drain_timeout(
     assert client.tasks.result(task_id, timeout=60) == "attempt 1"
 
 
-@pytest.mark.chaos
 def test_a_task_survives_a_crash_of_its_process(
     client: Client, shell: Shell, tmp_path: Path
 ) -> None:

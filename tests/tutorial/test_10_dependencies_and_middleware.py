@@ -58,7 +58,7 @@ async def visit(
 ) -> dict:
     return {"name": name, "ticket": ticket, "opened": Library.opened, "readers": books.readers}
 '''
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_dependencies_are_injected_into_the_handler(client: Client, agents: Any) -> None:

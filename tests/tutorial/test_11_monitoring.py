@@ -16,7 +16,7 @@ agent = Agent("adder")
 async def add(a: int, b: int) -> int:
     return a + b
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_tasks_are_listed_by_state_queue_and_name(client: Client) -> None:

@@ -24,15 +24,15 @@ pytestmark = pytest.mark.usefixtures("worker")
 
 def test_enqueue_and_wait(shell: Shell) -> None:
     """Arguments are `key=value`. The handler's hints decide what is a number and what a text."""
-    assert shell.stdout("enqueue", "echo", "text=hi", "times=2", "--wait") == "hi hi"
-    assert shell.stdout("enqueue", "echo", "text=1.10", "times=2", "--wait") == "1.10 1.10"
+    assert shell("enqueue", "echo", "text=hi", "times=2", "--wait") == "hi hi"
+    assert shell("enqueue", "echo", "text=1.10", "times=2", "--wait") == "1.10 1.10"
 
 
 def test_enqueue_and_get_the_result_later(shell: Shell) -> None:
     """Without `--wait`, `enqueue` prints the id for `show`, `result`, `why` and `cancel`."""
-    task_id = shell.stdout("enqueue", "echo", "text=hi")
+    task_id = shell("enqueue", "echo", "text=hi")
 
-    assert shell.stdout("result", task_id) == "hi"
+    assert shell("result", task_id) == "hi"
     assert json.loads(shell("show", task_id, "--json"))["state"] == "succeeded"
 
 

@@ -20,7 +20,7 @@ agent = Agent("squarer")
 async def square(n: int) -> int:
     return n * n
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 async def test_the_async_client_has_the_same_methods(url: str) -> None:

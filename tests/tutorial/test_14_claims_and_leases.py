@@ -12,6 +12,8 @@ import pytest
 from coordq import Client
 from coordq.errors import Conflict, StaleClaim
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_task_can_be_claimed_by_id(client: Client) -> None:
     """With `expected_version` the claim fails if the task has changed since you read it."""

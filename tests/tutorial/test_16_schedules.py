@@ -27,7 +27,7 @@ agent = Agent("maintenance")
 async def vacuum(ctx: Context, table: str) -> str:
     return f"{table} vacuumed for {ctx.scheduled_time.isoformat() if ctx.scheduled_time else 'now'}"
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 @pytest.fixture(scope="module")

@@ -16,6 +16,8 @@ from coordq import Client
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 from coordq import Agent
 
@@ -88,7 +90,6 @@ def test_a_rolling_restart_has_no_downtime(client: Client, shell: Shell) -> None
     assert [handle.result(timeout=60) for handle in handles] == [str(n) for n in range(50)]
 
 
-@pytest.mark.chaos
 def test_a_worker_that_dies_is_replaced(client: Client) -> None:
     """The first restart is immediate. Later ones back off, and stop at `max_restarts`."""
     (old,) = [one for one in client.workers.list() if one.name in names(client, "web")]

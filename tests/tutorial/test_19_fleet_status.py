@@ -9,6 +9,8 @@ from coordq.errors import ReadOnly, Refused
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 from coordq import Agent
 

@@ -70,7 +70,7 @@ async def call_service() -> str:
 async def repair_service() -> None:
     service["up"] = True
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_a_step_used_as_an_argument_passes_its_result(client: Client) -> None:

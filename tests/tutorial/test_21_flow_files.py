@@ -76,7 +76,7 @@ tasks:
   check: {task: proofread, inputs: {name: first}}
 returns: check
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 @pytest.fixture(scope="module", autouse=True)

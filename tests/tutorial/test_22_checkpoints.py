@@ -47,7 +47,7 @@ def survive(ctx: Context, path: str) -> str:
     note(path, "delivered")
     return f"receipt {ctx.state['receipt']}"
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_a_checkpoint_survives_a_failed_attempt(client: Client, tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ async def nap(ctx: Context) -> int:
     await ctx.sleep(0.2)
     return ctx.attempt
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def wait_until_suspended(client: Client, task_id: str) -> None:

@@ -35,7 +35,7 @@ async def pay(ctx: Context, account: list[str], cents: list[int]) -> list:
             outcomes.append(f"{name}: {amount}, attempt {task.attempt}")
     return outcomes
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_tasks_are_gathered_for_one_call(client: Client) -> None:

@@ -42,7 +42,7 @@ async def fetch_weather(ctx: Context) -> int:
 async def long_job() -> None:
     await asyncio.sleep(3600)
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_a_rate_limit_applies_across_all_workers(client: Client) -> None:

@@ -11,6 +11,8 @@ import pytest
 from coordq import Client
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 import asyncio
 

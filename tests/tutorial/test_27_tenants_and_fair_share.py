@@ -29,7 +29,7 @@ turns = count()
 async def print_label(text: str) -> int:
     return next(turns)
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def order_of(client: Client, work: dict[str, int]) -> list[str]:

@@ -49,7 +49,7 @@ async def names() -> list[str]:
 async def echo(value: Any) -> Any:
     return value
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 QUESTION = {"question": "Where is it?"}
 
 

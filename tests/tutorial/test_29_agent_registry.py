@@ -12,6 +12,8 @@ from coordq.errors import AgentNotFound, Conflict
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 from coordq import Agent, Context
 

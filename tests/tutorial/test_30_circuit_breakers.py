@@ -14,6 +14,8 @@ from coordq.errors import BreakerOpen, BulkheadFull, TaskFailed
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 from coordq import Agent
 

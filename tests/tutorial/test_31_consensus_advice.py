@@ -12,6 +12,8 @@ import coordq
 from coordq.errors import UnsatisfiableRequirements
 from tests.tutorial.conftest import Shell
 
+pytestmark = pytest.mark.integration
+
 
 def test_raft_is_recommended_for_a_few_agents() -> None:
     """A majority decides, so two of five voters may fail."""

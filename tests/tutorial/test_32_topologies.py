@@ -33,7 +33,7 @@ async def judge(text: str) -> str:
 async def write(text: str) -> str:
     return text
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_without_a_topology_all_agents_can_send(client: Client) -> None:

@@ -39,7 +39,7 @@ async def on_message(body: dict[str, int]) -> None:
 async def track(parcel: str) -> str:
     return parcel
 """
-pytestmark = pytest.mark.usefixtures("worker", "routes_ready")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker", "routes_ready")]
 
 
 @pytest.fixture

@@ -26,6 +26,8 @@ from coordq.errors import (
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def test_publish_and_subscribe(client: Client) -> None:
     """A topic is a dotted name.

@@ -15,6 +15,8 @@ from coordq.errors import AskFailed, HopLimitExceeded
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 import asyncio
 from pathlib import Path

@@ -23,6 +23,8 @@ from coordq.errors import (
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 AGENTS = """
 from typing import Any
 

@@ -17,6 +17,8 @@ from coordq import CausalContext, Client
 from coordq.errors import Conflict
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 def test_causal_order_overrides_priority(client: Client) -> None:
     """`causal=` makes a message depend on the earlier ones.

@@ -23,13 +23,15 @@ from coordq import Client
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 ORDER = {"number": 7, "items": ["tea", "cup"]}
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of the application. It is not installed, and not on PYTHONPATH."""
+    pytest.importorskip("fastapi")
     copy = tmp_path_factory.mktemp("project")
     shutil.copytree(Path(__file__).with_name("example_app"), copy, dirs_exist_ok=True)
     return copy

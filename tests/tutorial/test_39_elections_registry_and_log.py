@@ -12,6 +12,8 @@ import pytest
 import coordq
 from coordq.errors import Conflict, WaitTimeout
 
+pytestmark = pytest.mark.integration
+
 
 def test_ten_lines(url: str, voters: str) -> None:
     """With COORDQ_CONSENSUS set to the address, `coordq.connect()` needs no arguments."""

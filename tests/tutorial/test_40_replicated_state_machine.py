@@ -13,7 +13,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import coordq
+
+pytestmark = pytest.mark.integration
 
 AGENTS = """
 import random

@@ -17,7 +17,8 @@ from coordq import Client
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 AGENTS = """
 from coordq import Agent

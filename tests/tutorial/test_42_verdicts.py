@@ -41,7 +41,7 @@ async def review(patch: str) -> str:
 async def is_sound(patch: str, answer: str) -> bool:
     return patch in answer  # would I sign this answer of another judge?
 """
-pytestmark = [pytest.mark.live, pytest.mark.usefixtures("judges", "worker")]
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("judges", "worker")]
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,11 @@ the background. `go_offline` stands in for a broken network here; a real cut nee
 
 from __future__ import annotations
 
+import pytest
+
 from coordq import Client
+
+pytestmark = pytest.mark.integration
 
 
 def test_two_agents_share_a_plan(client: Client) -> None:

@@ -24,7 +24,7 @@ agent = Agent("ada", role="writer", capabilities=["english"])
 async def write(topic: str) -> str:
     return f"All about {topic}"
 """
-pytestmark = pytest.mark.usefixtures("worker")
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("worker")]
 
 
 def test_an_item_follows_its_task(client: Client) -> None:

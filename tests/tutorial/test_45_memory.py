@@ -8,7 +8,8 @@ import pytest
 import coordq
 from coordq import Client, ExpertVote
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 LESSON = "The deploy of billing failed: its migration locked the invoices table"
 
 

@@ -19,14 +19,12 @@ from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import cli
 from tests.clusters import Cluster
 from tests.consensus.stores import start_cluster
-from tests.forms import FULL
 from tests.replicas import SentinelGroup
 from tests.servers import Server
 from tests.verdicts.running_judges import new_group
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-long_form = pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
+pytestmark = pytest.mark.integration
 
 
 @pytest.fixture(scope="module")
@@ -55,6 +53,7 @@ def requested(group: JudgeGroup, server: Server, task_id: str) -> Decision:
     return Decision.decode(request, group.client.judges.list())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("keeps_journal", [True, False])
 def test_a_killed_judge_does_not_equivocate(
     group: JudgeGroup, server: Server, *, keeps_journal: bool
@@ -145,14 +144,14 @@ def test_a_judge_that_spoils_its_stream_harms_only_itself(
     wait_until(lambda: group.client.verdicts.records()[spoiler].missed)
 
 
-@long_form
+@pytest.mark.long
 def test_seven_judges_bear_two_that_lie_or_are_dead(redis_url: str) -> None:
     """The benchmark checks the value of every verdict."""
     with new_group(redis_url, 7) as seven:
         assert len(benchmark.with_faulty_judges(seven, seconds=1)) == 4
 
 
-@long_form
+@pytest.mark.long
 def test_judges_follow_a_failover(server_binary: Path, tmp_path: Path) -> None:
     """The master dies while they work, and they vote on its replica."""
     with SentinelGroup(server_binary) as servers, new_group(servers.url) as four:
@@ -165,7 +164,7 @@ def test_judges_follow_a_failover(server_binary: Path, tmp_path: Path) -> None:
         assert handle.result(120).value == "waited"
 
 
-@long_form
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["quorum", "etcd"])
 def test_the_list_may_be_in_the_consensus_store(redis_url: str, kind: str) -> None:
     """Then neither caller, worker nor judge has a file."""
@@ -186,7 +185,7 @@ def test_the_list_may_be_in_the_consensus_store(redis_url: str, kind: str) -> No
     assert verdict.value == "HI"
 
 
-@long_form
+@pytest.mark.long
 def test_verdicts_on_a_cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tasks are on all shards, and streams on one. A judge may isolate its handler."""
 
@@ -205,7 +204,7 @@ def test_verdicts_on_a_cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch
         wait_until(lambda: four.client.verdicts.records()["j0"].agreed)
 
 
-@long_form
+@pytest.mark.long
 def test_a_worker_cannot_fill_the_memory_of_a_judge(redis_server: Server) -> None:
     """Large requests wait long before there are 10,000 of them."""
     with new_group(redis_server.url) as four:

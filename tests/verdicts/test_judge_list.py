@@ -60,6 +60,7 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("repeated").write_bytes(replace(evidence, second=evidence.first).encode())
 
 
+@pytest.mark.integration
 def test_the_examples_of_the_guide_run() -> None:
     """As they are pasted."""
     guide = (Path(coordq.__file__).parent / "consensus/byzantine/PROTOCOL.md").read_text()
@@ -165,8 +166,8 @@ def test_no_change_of_a_file_is_lost() -> None:
     assert len(read_judge_list("list").active) == 4
 
 
-@pytest.mark.live
-@pytest.mark.parametrize("kind", ["quorum", "etcd"])
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", ["quorum", pytest.param("etcd", marks=pytest.mark.integration)])
 def test_changes_are_committed_by_the_store(
     kind: str, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,7 +15,8 @@ import coordq
 from coordq.interfaces.cli.root import cli
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 GUIDE = Path(coordq.__file__).parent / "consensus/byzantine/README.md"
 
 

@@ -24,8 +24,6 @@ from coordq.runtime.verdicts.judge_journal import JudgeJournal
 from tests.clusters import Cluster
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
-
 
 def stream(namespace: str, name: str, group: str = "default") -> str:
     return verdict_keys.judge_stream(keys.root(namespace, 0), group, name)

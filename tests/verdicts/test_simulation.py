@@ -26,6 +26,7 @@ def simulate(seeds: range, size: int | None = None) -> Counter[str]:
     return sum((Simulation(seed, size).run() for seed in seeds), Counter())
 
 
+@pytest.mark.has_long_form
 @pytest.mark.parametrize("first", range(0, 10_000 if FULL else 1, SEEDS_PER_TEST))
 def test_liars_break_no_promise(first: int) -> None:
     """No two certificates, no honest judge accused, and an end once the network is fair."""
@@ -36,6 +37,7 @@ def test_liars_break_no_promise(first: int) -> None:
     assert seen.keys() >= {*ATTACKS, *ends, *cases}
 
 
+@pytest.mark.has_long_form
 def test_ten_liars_among_31_break_no_promise() -> None:
     """The largest group that is recommended."""
     assert simulate(range(8 if FULL else 1), size=31)

@@ -28,7 +28,8 @@ from tests.proxy import LossyProxy
 from tests.verdicts.running_judges import new_group
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 HI = {"text": "hi"}
 ALL = Quorum(grace=60)
 
@@ -89,6 +90,7 @@ def test_judges_sign_only_the_value_that_they_have_seen(group: JudgeGroup) -> No
     assert certificate.value == b"false"
 
 
+@pytest.mark.quick
 def test_asking_again_changes_no_answer_and_no_judgement(group: JudgeGroup) -> None:
     """Else a worker could open decisions on one task until chance gives it what it wants."""
     draw = group.decision("draw", {}, Quorum())
@@ -204,6 +206,7 @@ def test_why_names_the_missing_judges_and_cancel_stops_them(
         run(group, "wait_for", args, Quorum(timeout=0.1))
 
 
+@pytest.mark.quick
 def test_a_worker_cannot_forge_a_verdict(group: JudgeGroup) -> None:
     """It can write any record, but the caller trusts only signatures on its own request."""
     tasks, execute = group.client.tasks, group.client.engine.execute
@@ -302,6 +305,7 @@ def test_a_decision_is_recorded_once(
     assert execute(0, "HVALS", key) == [b"1"] * 4
 
 
+@pytest.mark.long
 def test_the_benchmark_runs(group: JudgeGroup) -> None:
     """In a tiny form; it kills judges, so it comes last."""
     figures = benchmark.rates(group, seconds=0) | benchmark.traffic(group, 1, count=1)

@@ -9,6 +9,7 @@ import pytest
 from coordq.runtime.executor.loader import builtin_workers, load
 
 
+@pytest.mark.integration
 def test_the_agents_can_be_imported(tmp_path: Path) -> None:
     """Also in an editable install, from any folder."""
     code = "from coordq.workers import audit, echo, http, shell"

@@ -17,6 +17,8 @@ from coordq.errors import TaskCancelled, TaskFailed
 from coordq.runtime.executor.loader import builtin_workers
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(coordq.__path__[0]).resolve().parent
 SLEEPER = ["sh", "-c", "echo $$; exec sleep 600"]
 """It speaks at once: also where a Python takes seconds to start, that is before its time is up."""

@@ -13,8 +13,6 @@ from coordq import Client
 from coordq.client.operations.agent_selection import breaker_subject
 from coordq.errors import AgentNotFound, CoordqError
 
-pytestmark = pytest.mark.live
-
 
 def trip(client: Client, agent: str) -> None:
     """An operator opens the breaker of an agent."""

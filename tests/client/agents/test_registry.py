@@ -10,8 +10,6 @@ import coordq
 from coordq import AsyncClient, Client
 from coordq.errors import AgentNotFound, Conflict, CoordqError, Refused
 
-pytestmark = pytest.mark.live
-
 
 def test_an_external_agent_is_registered_found_and_unregistered(client: Client) -> None:
     """The test covers the whole life cycle of an agent that no worker hosts."""

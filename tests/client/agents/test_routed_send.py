@@ -14,8 +14,6 @@ from coordq.errors import ChannelFull, CoordqError, NoRoute, TopologyDenied
 from coordq.fleet.agents.registry import unregister_agent
 from tests.client.bus.mailbox_helpers import receive_bodies
 
-pytestmark = pytest.mark.live
-
 CHARGE = "there is a wrong charge on my card"
 
 

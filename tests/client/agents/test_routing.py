@@ -19,8 +19,6 @@ from coordq.fleet.agents.registry import register_agent
 from coordq.fleet.semantic.cache import RouteCacheOptions
 from coordq.similarity.lexical import LexicalEmbedder
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def fleet(client: Client, monkeypatch: pytest.MonkeyPatch) -> Client:

@@ -114,6 +114,7 @@ def test_the_async_client_has_the_same_methods(redis_url: str, namespace: str) -
     asyncio.run(main())
 
 
+@pytest.mark.integration
 def test_networkx_is_imported_only_when_validation_needs_it() -> None:
     """The import is slow, and a mesh or a star does not need it."""
     program = """

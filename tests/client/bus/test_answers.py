@@ -18,7 +18,6 @@ from coordq.engine import bus_keys, keys
 from coordq.errors import AnswerRestarted, InvalidMessage, SessionClosed, SessionFull, WaitTimeout
 from coordq.work.handlers.wait_state import SavedState, Waits
 
-pytestmark = pytest.mark.live
 ANSWER = st.tuples(st.sampled_from("gh"), st.text("ab", min_size=1, max_size=4))
 
 

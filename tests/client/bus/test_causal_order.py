@@ -18,8 +18,6 @@ from tests.client.bus.causal_helpers import LONG_TIMEOUT, now_ms, sharded, visib
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

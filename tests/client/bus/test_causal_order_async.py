@@ -17,8 +17,6 @@ from coordq.errors import Conflict
 from tests.client.bus.causal_helpers import LONG_TIMEOUT, sharded, visibility_deadlines
 from tests.waiting import wait_until_async
 
-pytestmark = pytest.mark.live
-
 
 async def receive_next(messages: AsyncSubscription) -> Any:
     """The next message, acknowledged."""

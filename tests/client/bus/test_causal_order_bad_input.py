@@ -11,8 +11,6 @@ from coordq import CausalContext, new_id
 from coordq.client.client import Client, connect
 from coordq.errors import CoordqError
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

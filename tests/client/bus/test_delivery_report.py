@@ -9,8 +9,6 @@ import pytest
 from coordq import Client, ConsumerGroup, connect, new_id
 from coordq.errors import ChannelFull, InvalidMessage, MessageNotFound
 
-pytestmark = pytest.mark.live
-
 
 def states(client: Client, message_id: str) -> dict[str, str]:
     """The state in each group, with its consumer or reason."""

@@ -13,8 +13,6 @@ from coordq.client.prefetch_buffer import PrefetchBuffer
 from coordq.errors import RedisUnreachable
 from tests.proxy import LossyProxy
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def _stale(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,8 +17,6 @@ from coordq.errors import AgentNotFound, ChannelFull
 from coordq.ids import created_ms, is_id, new_id, shard_of
 from tests.client.bus.mailbox_helpers import receive_bodies
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def messages(client: Client) -> Iterator[Subscription]:

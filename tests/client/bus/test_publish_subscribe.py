@@ -17,8 +17,6 @@ from tests.client.bus.causal_helpers import now_ms
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

@@ -19,8 +19,6 @@ from coordq.errors import (
 from coordq.ids import new_id
 from tests.client.bus.mailbox_helpers import NAMES, open_session, three_mailboxes
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

@@ -14,8 +14,6 @@ from coordq.errors import CoordqError, SessionNotFound
 from coordq.ids import new_id
 from tests.client.bus.mailbox_helpers import open_session, three_mailboxes
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

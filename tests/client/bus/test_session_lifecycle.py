@@ -24,8 +24,6 @@ from tests.client.bus.mailbox_helpers import (
 )
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

@@ -11,8 +11,6 @@ import pytest
 from coordq import Client, ConsumerGroup, connect, connect_async
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = pytest.mark.live
-
 
 def test_a_consumer_changes_only_the_settings_that_it_names(client: Client) -> None:
     """Defaults are for new groups."""

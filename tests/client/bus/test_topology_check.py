@@ -13,8 +13,6 @@ from coordq.client.client import Client
 from coordq.errors import InvalidMessage, TopologyDenied
 from tests.client.bus.mailbox_helpers import NAMES, receive_bodies, three_mailboxes
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def client(redis_url: str, namespace: str) -> Iterator[Client]:

@@ -16,8 +16,6 @@ from coordq.work.claim import Claim, ClaimRequest, claim
 from tests.client.claims.test_claimed_tasks import expire, root, take
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
-
 
 def claim_as_worker(client: Client) -> Claim:
     """Enqueues a task, and claims it as the child of a worker does."""

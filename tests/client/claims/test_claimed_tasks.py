@@ -18,8 +18,6 @@ from coordq.ids import shard_of
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture(params=["url", "sharded_url"])
 def fleet(request: pytest.FixtureRequest) -> Iterator[Client]:

@@ -12,8 +12,6 @@ import pytest
 from coordq import Client
 from tests.interfaces.conftest import Shell
 
-pytestmark = pytest.mark.live
-
 AGENT = r"""
 set -eu
 coordq() { "$PYTHON" -m coordq "$@"; }
@@ -32,6 +30,7 @@ def shell(redis_url: str, namespace: str) -> Shell:
     return Shell(redis_url, namespace)
 
 
+@pytest.mark.integration
 def test_a_shell_script_takes_over_from_a_silent_agent(client: Client, url: str) -> None:
     """Each step is a process of its own, and no worker or supervisor runs."""
     handle = client.tasks.enqueue("shout", {"word": "hello"}, capabilities=["text"])

@@ -8,17 +8,13 @@ import pytest
 
 from chaos.run import run_chaos
 from chaos.settings import ChaosSettings
-from tests.forms import FULL
 
 OF_VOTERS = ("kill-voter", "stop-voter", "cut-voter", "stop-majority")
 OF_LEADERS = ("kill-supervisor", "stop-supervisor", "cut-supervisor", "stale-leader", "redis-kill")
 
 
-@pytest.mark.live
-@pytest.mark.slow
-@pytest.mark.chaos
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(not FULL, reason="runs with FULL_SUITES=1")
+@pytest.mark.long
 def test_nothing_is_lost_while_voters_and_leaders_fail(tmp_path: Path) -> None:
     """Epochs only grow, and all work ends although the fleet is read-only for a while."""
     kinds = OF_VOTERS + OF_LEADERS

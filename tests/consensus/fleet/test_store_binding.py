@@ -31,7 +31,6 @@ from tests import replicas
 from tests.consensus.fleet.binding import URL, confirmation, expire_leader
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 AHEAD = 3 * 10**15
 """An epoch far ahead of the clock, so that no test passes thanks to the clock."""
 BY_LEASE = acquire_leadership(LeaderCandidate("b", 60_000))

@@ -21,17 +21,16 @@ from coordq.interfaces.fleet_commands import send_fleet_command
 from tests import replicas
 from tests.clusters import Cluster
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
-from tests.forms import FULL
 from tests.proxy import LossyProxy
 from tests.runtime.conftest import NewSpawner, NewSupervisor, NewWorker
 from tests.runtime.spawner_process import GROUP
 from tests.runtime.supervisor_process import SupervisorProcess
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-STORES = ["quorum", "etcd"] if FULL else ["quorum"]
+pytestmark = pytest.mark.integration
+
+STORES = ["quorum", pytest.param("etcd", marks=pytest.mark.long)]
 on_stores = pytest.mark.parametrize("store_kind", STORES, indirect=True)
-long_form = pytest.mark.skipif(not FULL, reason="runs with FULL_SUITES=1")
 LEASE_S = 2.0
 
 
@@ -201,7 +200,7 @@ def test_the_fleet_file_names_the_store(
 
 
 @on_stores
-@long_form
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_the_fleet_follows_when_all_voters_are_replaced(
     new_supervisor: NewSupervisor,
@@ -232,7 +231,7 @@ def test_the_fleet_follows_when_all_voters_are_replaced(
 
 
 @on_stores
-@long_form
+@pytest.mark.long
 def test_a_leader_binds_all_shards_of_a_cluster(
     new_supervisor: NewSupervisor, cluster: Cluster, namespace: str, store_url: str
 ) -> None:

@@ -17,7 +17,8 @@ from coordq.engine import keys
 from coordq.errors import Conflict, OutcomeUnknown, Refused, StaleEpoch, WrongConsensusStore
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 NAMES = ["a", "b", "c"]
 
 

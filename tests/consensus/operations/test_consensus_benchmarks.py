@@ -14,7 +14,7 @@ from tests.consensus.stores import require_etcd
 from tests.forms import FULL
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,6 @@ def test_a_leader_that_ignores_its_lease_is_caught() -> None:
         wait_until(lambda: run.figures()["overlapping epochs"], what="an overlap is found")
 
 
-@pytest.mark.slow
 def test_elections_print_a_figure_for_each_goal() -> None:
     """No epochs overlap, however busy the machine is."""
     require_etcd()
@@ -52,7 +51,6 @@ def test_elections_print_a_figure_for_each_goal() -> None:
     assert [value for name, value in figures.items() if "overlapping" in name] == [0, 0]
 
 
-@pytest.mark.slow
 def test_the_comparison_prints_a_figure_for_each_goal() -> None:
     """Neither store loses a write."""
     require_etcd()

@@ -16,7 +16,7 @@ from coordq.interfaces.doctor.consensus_checks import check_status
 from tests.interfaces.conftest import Shell
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
 
 
 def doctor(shell: Shell, url: str, *words: str) -> dict[str, str]:

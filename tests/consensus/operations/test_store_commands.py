@@ -17,7 +17,8 @@ from benchmarks.coordination.voter_cluster import VoterCluster
 from tests.interfaces.conftest import Shell
 from tests.interfaces.test_cli_advise import parse
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 GUIDE = Path(coordq.__file__).parent / "engine/consensus/README.md"
 Run = Callable[..., Any]
 

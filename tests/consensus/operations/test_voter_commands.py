@@ -25,7 +25,8 @@ from coordq.errors import VoterFailed
 from tests.interfaces.conftest import Shell
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 Start = Callable[..., tuple[subprocess.Popen[str], Any]]
 PASSWORD = 'se"cr\\et ü\nport 1'
 

@@ -17,7 +17,6 @@ from tests.consensus.quorum.model import Acceptor
 from tests.consensus.quorum.voters import run_script
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
 BALLOTS = [
     Ballot(1, 9, 2**64 - 2),
     Ballot(1, 9, 2**64 - 1),

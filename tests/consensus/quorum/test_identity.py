@@ -18,8 +18,6 @@ from coordq.errors import (
 )
 from tests.consensus.quorum.voters import LONG_S, SHORT_S, Voters, run_script, write
 
-pytestmark = pytest.mark.live
-
 
 def test_only_an_operator_forms_a_group_and_only_of_all_servers(voters: Voters) -> None:
     """A client that formed groups would start again from nothing after a loss of disks."""

@@ -15,6 +15,8 @@ from coordq.consensus.voter_configuration import Voter, VoterConfiguration
 from tests.consensus.quorum.model import JOINT, NEW, OLD, Client, Model, Violation
 from tests.forms import FULL
 
+pytestmark = pytest.mark.long
+
 WRITE, READ, AGAIN = Client("write"), Client("read"), Client("write again")
 # the counters fall, as they may when a proposer has not seen the earlier ballots
 OLD_WRITE, COPY = Client("write", OLD, 9), Client("copy", JOINT, 5)

@@ -18,8 +18,6 @@ from coordq.errors import NoMajority, OutcomeUnknown, StoreFull, UnrecognizedDat
 from tests.consensus.quorum.voters import LONG_S, SHORT_S, Voters, record_key, script_sha, write
 from tests.waiting import wait_until_async
 
-pytestmark = pytest.mark.live
-
 
 def abandon_write(voters: Voters, key: str, before: Register, *indexes: int) -> None:
     """Leaves what a writer leaves that dies after these voters have accepted."""

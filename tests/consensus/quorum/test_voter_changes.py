@@ -18,7 +18,6 @@ from coordq.errors import CoordqError, NoMajority, Refused
 from tests.consensus.quorum.voters import LONG_S, SHORT_S, Voters, script_sha, write
 from tests.waiting import wait_until, wait_until_async
 
-pytestmark = pytest.mark.live
 OPERATOR = """
 import asyncio, sys
 from coordq.engine.consensus.open_store import open_store

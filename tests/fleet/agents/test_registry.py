@@ -15,8 +15,6 @@ from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.agents.registry import UpdateResult
 from tests.work.shard_client import ShardClient
 
-pytestmark = pytest.mark.live
-
 ANN = make_profile("ann", role="reader", capabilities={"http"}, ttl=60)
 
 

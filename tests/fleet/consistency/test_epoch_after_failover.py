@@ -15,7 +15,6 @@ from tests.replicas import Pair, cut
 from tests.servers import HOST, Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 EPOCH_KEY = keys.epoch(keys.root("epochs", 0))
 
 

@@ -15,7 +15,7 @@ from benchmarks.routing_data import (
 from coordq.confidence_interval import wilson_interval
 from coordq.fleet.semantic.cache import RouteCacheOptions
 from coordq.fleet.semantic.router import SemanticRouter
-from tests.models import SMALL, embedder_named
+from tests.models import EMBEDDERS, SMALL, embedder_named
 
 ROUTES = {
     "billing": ["invoices and payments", "refund a charge"],
@@ -180,7 +180,7 @@ def test_changed_routes_clear_the_cache() -> None:
     assert router.report().misses == 2
 
 
-@pytest.mark.parametrize("embedder", ["lexical", "semantic"])
+@pytest.mark.parametrize("embedder", EMBEDDERS)
 def test_many_texts_of_a_stream_are_hits_and_few_are_wrong(embedder: str) -> None:
     """For texts by which the cache was not tuned, at similarity 0.85."""
     held = development_set()

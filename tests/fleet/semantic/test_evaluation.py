@@ -119,7 +119,7 @@ def test_the_lexical_embedder_reaches_its_documented_accuracy() -> None:
     assert evaluate_router(router, development_set().texts).accuracy > 0.35
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_routing_by_meaning_is_right_most_of_the_time_or_abstains() -> None:
     """On every second development text: a test of the held-out ones would tune by them."""
     labelled = development_set()

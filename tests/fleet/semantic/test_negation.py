@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from coordq import RouteCacheOptions, SemanticRouter
 from coordq.fleet.semantic.negation import split_negated
-from coordq.similarity.embedder import NAMES
-from tests.models import embedder_named
+from tests.models import EMBEDDERS, embedder_named
 
 ROUTES = {
     "refunds": ["refund an order"],
@@ -19,7 +18,7 @@ ROUTES = {
 }
 
 
-@pytest.fixture(scope="module", params=NAMES)
+@pytest.fixture(scope="module", params=EMBEDDERS)
 def router(request: pytest.FixtureRequest) -> SemanticRouter:
     """A router with each embedder."""
     return SemanticRouter(ROUTES, embedder=embedder_named(request.param), fallback="desk")

@@ -4,7 +4,6 @@ It runs in a process in which `tests` is RQ's package. It reads:
 
     RQ_SUITE_PORT     the server's port
     RQ_SUITE_CLAIMS   a file that gets the name of the running test for each job that coordq claimed
-    RQ_SUITE_WITHOUT  if not empty, a pattern: tests whose source matches it do not run
     RQ_SUITE_BUG      if set, claims have a bug
 
 There is no parent process, so leases are long and are not extended. A job has one attempt, as with
@@ -15,7 +14,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -36,7 +34,6 @@ from coordq.work.rq_jobs import RQClaimResult
 
 PORT = int(os.environ["RQ_SUITE_PORT"])
 CLAIMS = Path(os.environ["RQ_SUITE_CLAIMS"])
-WITHOUT = os.environ["RQ_SUITE_WITHOUT"]
 LEASE_MS = 600_000
 NEVER_NS = 2**63
 CLASSES = ("Worker", "SimpleWorker", "RoundRobinWorker", "RandomWorker", "HerokuWorker")
@@ -98,7 +95,7 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     def is_wanted(item: pytest.Function) -> bool:
         parts = filter(None, [item.function, getattr(item.cls, "setUp", None)])
         source = "".join(map(inspect.getsource, parts))
-        return "worker" in source.lower() and not (WITHOUT and re.search(WITHOUT, source))
+        return "worker" in source.lower()
 
     items[:] = filter(is_wanted, items)
 

@@ -27,12 +27,3 @@ LEFT_OUT = {
     },
 }
 """Files and tests, as pytest names them, each with its reason; the same for both majors."""
-
-FULL_FORM_FILES = ("test_cli.py", "test_worker_pool.py")
-"""They take long, and are about the commands that `coordq worker` replaces."""
-
-FULL_FORM_SOURCE = r"sleep\(|Process\(|_process\(|long_running_job|burst_two_workers|/tmp/"
-"""A test whose source matches depends on timing, or shares a file with the other major's run.
-
-Like these files, and the tests that RQ marks as slow, it runs only with FULL_SUITES=1.
-"""

@@ -6,9 +6,8 @@ import os
 import sys
 from pathlib import Path
 
-from tests.forms import FULL
 from tests.rq_worker.rq_sources import PytestRun, installed, python_path, run_pytest
-from tests.rq_worker.rq_suite.left_out import FULL_FORM_FILES, FULL_FORM_SOURCE, LEFT_OUT
+from tests.rq_worker.rq_suite.left_out import LEFT_OUT
 from tests.servers import Server
 
 HERE = Path(__file__).parent
@@ -29,15 +28,13 @@ class RQSuite:
             "RQ_SUITE_CLAIMS": str(self._claims),
             "RQ_SUITE_PORT": str(server.port),
             "RQ_SUITE_PYTHON": sys.executable,
-            "RQ_SUITE_WITHOUT": "" if FULL else FULL_FORM_SOURCE,
-            "RUN_SLOW_TESTS_TOO": "1" if FULL else "",
+            "RUN_SLOW_TESTS_TOO": "1",
         }
 
     def run(self, *arguments: str, bug: bool = False) -> PytestRun:
         """Run the tests that these arguments of pytest choose, but for those that are left out."""
         self._server.ask("FLUSHALL")
-        names = [*LEFT_OUT, *(() if FULL else FULL_FORM_FILES)]
-        left_out = [f"--deselect=tests/{name}" for name in names]
+        left_out = [f"--deselect=tests/{name}" for name in LEFT_OUT]
         env = self._env | {"RQ_SUITE_BUG": "1" if bug else ""}
         options = ["-p", "redirect_port", "-p", "coordq_plugin", *left_out]
         return run_pytest(*options, *arguments, cwd=self._source, folder=self._folder, env=env)

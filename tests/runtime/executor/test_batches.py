@@ -355,7 +355,6 @@ def test_type_checker_knows_the_signature_of_one_item() -> None:
     assert_type(index, TaskFunction[[str], None])
 
 
-@pytest.mark.live
 def test_worker_runs_batches(new_worker: NewWorker, client: Client, tmp_path: Any) -> None:
     """The same holds in a real worker, with its own processes."""
     (tmp_path / "batches.py").write_text(

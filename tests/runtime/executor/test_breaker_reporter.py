@@ -85,7 +85,6 @@ def changes(client: Client) -> list[str]:
     ]
 
 
-@pytest.mark.live
 def test_breaker_opens_after_failures_and_closes_after_successes(
     client: Client, shard: ShardClient
 ) -> None:
@@ -108,7 +107,6 @@ def test_breaker_opens_after_failures_and_closes_after_successes(
     wait_until(has_closed, what="a closed breaker")
 
 
-@pytest.mark.live
 def test_timeouts_and_dead_messages_count_as_failures(client: Client, shard: ShardClient) -> None:
     """Callers of the agent see both as failures."""
     for number in range(3):
@@ -121,7 +119,6 @@ def test_timeouts_and_dead_messages_count_as_failures(client: Client, shard: Sha
     wait_until(lambda: changes(client) == ["breaker-opened"], what="an open breaker")
 
 
-@pytest.mark.live
 def test_every_delivery_of_a_message_counts(client: Client) -> None:
     """So does every attempt of a task."""
     client.bus.publish("tries.it", None)
@@ -129,7 +126,6 @@ def test_every_delivery_of_a_message_counts(client: Client) -> None:
     wait_until(lambda: changes(client) == ["breaker-opened"], what="an open breaker")
 
 
-@pytest.mark.live
 def test_rejected_and_invalid_tasks_do_not_count(client: Client, shard: ShardClient) -> None:
     """Neither do cancelled tasks, nor those of agents without a breaker."""
     for _ in range(6):
@@ -174,6 +170,7 @@ def test_which_outcomes_count_as_failures(kind: str, reason: str, has_failed: bo
     assert counts_as_failure(outcome) is has_failed
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("breaker", [1, "yes", None, {"failures": 3}])
 def test_invalid_breaker_argument_is_refused(breaker: Any) -> None:
     """Thresholds are set for the whole fleet with `client.breakers.set`, not by workers."""

@@ -15,8 +15,6 @@ from tests.runtime.suspending_tasks import kinds, lasting
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-
 
 @pytest.mark.parametrize("task", ["steps", "sync_steps"])
 def test_killed_run_continues_after_its_last_checkpoint(

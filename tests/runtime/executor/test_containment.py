@@ -13,7 +13,8 @@ from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 AGENT = """
 import asyncio, atexit, multiprocessing, os, signal, sys, threading, time

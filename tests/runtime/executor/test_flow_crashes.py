@@ -6,15 +6,11 @@ import signal
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from coordq import Flow
 from coordq.client.client import Client
 from tests.runtime.conftest import NewSupervisor, NewWorker
 from tests.runtime.worker_process import WorkerProcess, started
 from tests.waiting import wait_until
-
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
 
 SHORT = {"beat_s": 0.3, "lease_s": 5.0}
 

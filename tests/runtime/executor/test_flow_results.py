@@ -8,15 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from coordq.client.client import Client
 from coordq.errors import FlowFailed
 from coordq.work.flow.flow import Flow
 from coordq.work.flow.status.view import FlowView
 from tests.runtime.conftest import NewWorker
-
-pytestmark = pytest.mark.live
 
 AGENT = """
     from typing import Any

@@ -8,7 +8,8 @@ import pytest
 
 from coordq import Client, settings
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 AGENT = """
 import os, threading

@@ -21,8 +21,6 @@ from coordq.work.flow.resolve_inputs import InputNotFound
 from tests.claims import claim_of
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def server(new_server: Callable[..., Server]) -> Server:

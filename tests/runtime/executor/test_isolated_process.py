@@ -25,6 +25,8 @@ from coordq.work.handlers.agent import Agent
 from tests.claims import RecordingReporter, claim_of, error_of, executed, outcome_of
 from tests.waiting import wait_until
 
+pytestmark = pytest.mark.integration
+
 CODE = """
 import asyncio, os, signal, subprocess, sys, threading, time
 from coordq.work.handlers.agent import Agent
@@ -251,7 +253,6 @@ def test_isolated_task_can_be_stopped_at_once(
         wait_until(lambda pid=pid: not alive(pid), what=f"{pid} to end")  # type: ignore[misc]
 
 
-@pytest.mark.chaos
 def test_isolated_process_dies_with_its_worker(target: Path, tmp_path: Path) -> None:
     """Otherwise it would go on with a task that another worker has claimed."""
     program = f"""if True:

@@ -183,6 +183,7 @@ def test_loading_twice_returns_the_same_agents(folder: Path) -> None:
     assert load([str(file)]).agents[0] is load([str(folder)]).agents[0]
 
 
+@pytest.mark.integration
 def test_modules_have_the_same_names_in_a_spawned_process(folder: Path) -> None:
     """Otherwise objects could not be pickled between parent and child."""
     file = agent_file(folder / "echo.py")

@@ -25,8 +25,6 @@ from tests.runtime.worker_process import started
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-
 
 def state_of(client: Client, task_id: str) -> str:
     return client.tasks.get(task_id).state.value
@@ -297,6 +295,7 @@ def test_a_task_waits_for_one_of_another_shard(
         assert (done.state, done.attempt) == ("succeeded", 1)
 
 
+@pytest.mark.quick
 def test_a_loop_that_is_killed_after_a_checkpoint_asks_and_spawns_anew(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

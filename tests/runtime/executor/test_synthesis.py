@@ -15,8 +15,6 @@ from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-
 PANEL = """
     import asyncio
     from pathlib import Path

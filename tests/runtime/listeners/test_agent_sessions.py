@@ -15,8 +15,6 @@ from coordq.client.sync_api.sessions import Session
 from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 AGENTS = """
     import asyncio
     import os
@@ -123,7 +121,7 @@ def test_agents_ask_each_other_and_replies_are_part_of_the_session(
     ]
 
 
-@pytest.mark.chaos
+@pytest.mark.quick
 def test_killed_handler_adds_no_turn_twice(
     open_session: Callable[..., Any], tmp_path: Path
 ) -> None:

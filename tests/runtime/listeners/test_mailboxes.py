@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import pytest
-
 from coordq import connect
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.reply import reply_address
@@ -15,8 +13,6 @@ from coordq.engine import bus_keys, keys
 from tests.runtime.message_agents import NewListeningWorker, ReadNotes, dead_messages, replies, send
 from tests.servers import Server
 from tests.waiting import wait_until
-
-pytestmark = pytest.mark.live
 
 
 def test_result_of_a_mailbox_handler_is_the_reply(

@@ -19,8 +19,6 @@ from tests.runtime.message_agents import (
 )
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 def test_each_agent_handles_a_message_once(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
@@ -48,6 +46,7 @@ def test_message_handlers_support_middleware_dependencies_and_threads(
     assert notes("before") == [["@ada.threaded", "threads.one"]]
 
 
+@pytest.mark.quick
 def test_failed_message_is_retried_and_becomes_a_dead_letter(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
@@ -82,6 +81,7 @@ def test_rejected_message_becomes_a_dead_letter_at_once(
     assert dead_messages(client)[0].deliveries == 1
 
 
+@pytest.mark.quick
 def test_message_of_a_killed_process_is_delivered_to_another(
     new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:

@@ -18,8 +18,6 @@ from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 AGENTS = """
     import asyncio
@@ -211,7 +209,7 @@ def test_repeated_run_publishes_nothing_twice(
     assert subscription.receive(0) is None
 
 
-@pytest.mark.chaos
+@pytest.mark.quick
 def test_killed_handler_publishes_nothing_twice(
     worker: WorkerProcess,
     client: Client,

@@ -6,14 +6,10 @@ import signal
 import textwrap
 from pathlib import Path
 
-import pytest
-
 from coordq.client.client import Client
 from coordq.engine import bus_keys, keys
 from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until
-
-pytestmark = pytest.mark.live
 
 AGENT = """
     import asyncio

@@ -23,7 +23,6 @@ from tests.runtime.message_agents import (
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
 Start = Callable[..., WorkerProcess]
 
 HEAD = """
@@ -63,6 +62,7 @@ def start(new_worker: NewWorker, tmp_path: Path) -> Start:
     return start
 
 
+@pytest.mark.quick
 def test_blocked_listener_keeps_its_message(
     start: Start, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:
@@ -105,6 +105,7 @@ def test_successor_leaves_a_draining_child_its_message(
     assert [body for body, _ in notes("began")] == ["1", "2"]
 
 
+@pytest.mark.quick
 def test_message_that_gets_its_child_killed_fails_alone(
     start: Start, client: Client, notes: ReadNotes
 ) -> None:
@@ -130,6 +131,7 @@ def test_message_that_gets_its_child_killed_fails_alone(
     assert [one.message().body for one in dead_messages(client)] == ["poison"]
 
 
+@pytest.mark.quick
 def test_busy_kind_does_not_hold_up_its_mailbox(
     start: Start, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:
@@ -168,6 +170,7 @@ def test_messages_taken_ahead_go_to_an_idle_worker(
     assert sorted(int(body) for body, _ in notes("began")) == [0, 1, 2, 3]
 
 
+@pytest.mark.quick
 def test_each_message_reaches_a_version_that_knows_it(
     start: Start, redis_url: str, namespace: str
 ) -> None:

@@ -6,7 +6,6 @@ import signal
 import textwrap
 from pathlib import Path
 
-import pytest
 from redis import Redis
 
 from coordq.bus.consumer_group import ConsumerGroup
@@ -18,8 +17,6 @@ from tests.runtime.agent_states import wait_until_hosted
 from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
-
-pytestmark = pytest.mark.live
 
 READER = """
     from pathlib import Path

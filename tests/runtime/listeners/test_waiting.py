@@ -15,7 +15,8 @@ from coordq.errors import AnswerRestarted, HopLimitExceeded, QuestionCycle
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 AGENTS = """
     from coordq import Agent, Context, Retry
@@ -164,6 +165,7 @@ def client(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         yield client
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", ["fills", "spawns", "isolated", "asks"])
 def test_a_waiting_task_frees_its_slot(client: Client, name: str) -> None:
     """The slot goes to the awaited task, not to the next producer in the preferred queue."""
@@ -196,6 +198,7 @@ def test_agents_can_ask_each_other_with_one_slot(client: Client) -> None:
     assert client.bus.ask("ada", ["bob", "ada", "bob"], timeout=120) == "bob"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("name", "to"), [("single", "single"), ("orderly", "in.order")])
 def test_a_circle_of_questions_is_refused_with_the_way_round(
     client: Client, name: str, to: str

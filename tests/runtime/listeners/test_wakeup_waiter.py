@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import pytest
-
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.client.client import Client
 from coordq.engine import bus_keys, keys
@@ -15,7 +13,6 @@ from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.runtime.listeners.wakeup_waiter import WakeupWaiter
 from tests.runtime.message_agents import send
 
-pytestmark = pytest.mark.live
 ORDERS = ConsumerGroup("g", ("orders.*",), visibility_s=0.1)
 
 

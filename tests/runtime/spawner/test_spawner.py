@@ -21,8 +21,6 @@ from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 
-pytestmark = pytest.mark.live
-
 IDLE = '[groups.web]\ntargets = "./tester.py"\nworkers = 0\n'
 """A fleet without workers, for tests of the spawner alone."""
 
@@ -65,7 +63,6 @@ def test_workers_run_with_the_settings_of_their_group(
     ]
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("killed", ["tree", "parent"])
 def test_killed_worker_is_replaced_and_its_tasks_run_again(
     new_spawner: NewSpawner, client: Client, gate: Path, killed: str
@@ -95,7 +92,6 @@ def test_killed_worker_is_replaced_and_its_tasks_run_again(
     assert spawner.group()["last_exit"] == "was killed by SIGKILL"
 
 
-@pytest.mark.chaos
 def test_worker_that_cannot_start_is_given_up(new_spawner: NewSpawner, client: Client) -> None:
     """It has reached its restart limit. When no other worker is left, the spawner ends with 1."""
     spawner = new_spawner(
@@ -109,7 +105,6 @@ def test_worker_that_cannot_start_is_given_up(new_spawner: NewSpawner, client: C
     assert "no_such_module" in spawner.log()
 
 
-@pytest.mark.chaos
 def test_workers_finish_their_tasks_when_the_spawner_is_killed(
     new_spawner: NewSpawner, client: Client, gate: Path
 ) -> None:
@@ -152,7 +147,6 @@ def test_second_sigterm_releases_running_tasks(
     assert (handle.get().state, handle.get().attempt, handle.get().crashes) == ("ready", 0, 0)
 
 
-@pytest.mark.chaos
 def test_sigquit_ends_everything_at_once(
     new_spawner: NewSpawner, client: Client, gate: Path
 ) -> None:
@@ -169,8 +163,6 @@ def test_sigquit_ends_everything_at_once(
     assert client.workers.list() == []
 
 
-@pytest.mark.chaos
-@pytest.mark.slow
 def test_worker_that_does_not_end_is_killed(
     new_spawner: NewSpawner, client: Client, gate: Path
 ) -> None:
@@ -228,7 +220,6 @@ def test_supervisor_runs_beside_the_groups(new_spawner: NewSpawner, client: Clie
     assert "process-exited" not in kinds, "none of it was a crash"
 
 
-@pytest.mark.chaos
 def test_name_of_a_fleet_is_unique_while_it_runs(
     new_spawner: NewSpawner, tmp_path: Path, redis_url: str, namespace: str
 ) -> None:
@@ -244,7 +235,6 @@ def test_name_of_a_fleet_is_unique_while_it_runs(
         wait_until(lambda: third.status()["pid"] == third.pid)
 
 
-@pytest.mark.chaos
 def test_spawner_survives_an_outage_of_redis(
     new_spawner: NewSpawner, new_server: Callable[..., Server]
 ) -> None:
@@ -260,6 +250,7 @@ def test_spawner_survives_an_outage_of_redis(
     assert spawner.stop() == 0
 
 
+@pytest.mark.integration
 def test_invalid_fleet_file_starts_nothing(tmp_path: Path, namespace: str) -> None:
     """Half a fleet is worse than none."""
     spawner = SpawnerProcess(tmp_path, "redis://127.0.0.1:1", namespace, IDLE + "concurency = 3")
@@ -295,6 +286,7 @@ def test_a_declared_schedule_wakes_its_group(
     assert "No supervisor" not in client.schedules.get("job").warning
 
 
+@pytest.mark.quick
 def test_whatever_comes_due_counts_as_backlog(new_spawner: NewSpawner, client: Client) -> None:
     """Groups grow for ready tasks, and without workers only the spawner makes them ready."""
     agent, shard = Agent("later"), ShardClient(client.engine)

@@ -18,8 +18,6 @@ from tests.runtime.spawner_process import GROUP, SpawnerProcess, events
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @contextmanager
 def busy(client: Client, lines: Path) -> Iterator[list[str]]:

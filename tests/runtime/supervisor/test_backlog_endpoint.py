@@ -17,8 +17,6 @@ from tests.runtime.conftest import NewSupervisor
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
-pytestmark = pytest.mark.live
-
 
 def fetch(url: str, path: str) -> dict[str, Any]:
     """Return the JSON at a path."""
@@ -68,6 +66,7 @@ def test_queues_can_be_selected(url: str) -> None:
     }
 
 
+@pytest.mark.integration
 def test_unreachable_redis_is_an_error(new_server: Any, namespace: str) -> None:
     """With a zero instead, an autoscaler would stop all workers."""
 

@@ -39,6 +39,7 @@ def test_leader_steps_down_when_its_lease_cannot_be_renewed(
     assert supervisor.wait_until_it_leads(times=2) > first
 
 
+@pytest.mark.quick
 def test_another_supervisor_leads_while_the_leader_is_cut_off(
     proxy: LossyProxy, new_supervisor: NewSupervisor, redis_url: str
 ) -> None:
@@ -55,6 +56,7 @@ def test_another_supervisor_leads_while_the_leader_is_cut_off(
     assert far.epochs() == before
 
 
+@pytest.mark.integration
 def test_supervisors_survive_the_loss_of_all_data(
     tmp_path: Path, namespace: str, new_server: Callable[..., Server]
 ) -> None:
@@ -73,6 +75,7 @@ def test_supervisors_survive_the_loss_of_all_data(
         assert all(epoch > old for epoch in later)
 
 
+@pytest.mark.integration
 def test_leader_steps_down_when_redis_hangs(
     tmp_path: Path, namespace: str, new_server: Callable[..., Server]
 ) -> None:
@@ -87,6 +90,7 @@ def test_leader_steps_down_when_redis_hangs(
         assert supervisor.wait_until_it_leads(times=2) > first
 
 
+@pytest.mark.integration
 def test_supervisor_ends_without_resigning_when_redis_hangs(
     tmp_path: Path, namespace: str, new_server: Callable[..., Server]
 ) -> None:
@@ -100,7 +104,7 @@ def test_supervisor_ends_without_resigning_when_redis_hangs(
         assert "could not resign" in supervisor.log()
 
 
-@pytest.mark.slow
+@pytest.mark.integration
 def test_supervisor_follows_a_failover_away_from_a_hanging_master(
     tmp_path: Path, namespace: str
 ) -> None:

@@ -25,7 +25,6 @@ from tests.runtime.worker_process import WorkerProcess, started
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
 FAST = {"beat_s": 1.0}
 """A worker that is silent for three of these is dead; a machine may pause for less."""
 SHORT = {"lease_s": 1.5}

@@ -125,8 +125,6 @@ def counts(client: Client, name: str) -> tuple[int, ...]:
     return () if one is None else (one.succeeded, one.failed, one.running, one.workers)
 
 
-@pytest.mark.live
-@pytest.mark.chaos
 def test_stats_of_agents_cover_all_workers(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -165,8 +163,7 @@ def test_counters_of_agents_do_not_need_a_full_heartbeat() -> None:
     assert "by_agent" in COUNTERS
 
 
-@pytest.mark.live
-@pytest.mark.chaos
+@pytest.mark.quick
 def test_stats_outlive_workers(new_worker: NewWorker, client: Client, tmp_path: Path) -> None:
     """A worker that stops saves its last runs; a killed one has saved them at intervals."""
     (tmp_path / "crew.py").write_text(textwrap.dedent(CREW))

@@ -22,8 +22,6 @@ from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 
-pytestmark = pytest.mark.live
-
 CRITIC = """
     from coordq.work.handlers.agent import Agent
     from coordq.work.handlers.context import Context

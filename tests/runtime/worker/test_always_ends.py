@@ -25,9 +25,8 @@ from tests.servers import Server
 from tests.waiting import wait_until
 
 pytestmark = [
-    pytest.mark.live,
-    pytest.mark.slow,
-    pytest.mark.timeout(900),  # the first test starts the workers of all states
+    pytest.mark.integration,
+    pytest.mark.timeout(900),
     pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc"),
 ]
 
@@ -148,6 +147,7 @@ def _signal_in(state: str, parent: Path, stack: ExitStack) -> list[int]:
     return [worker.pid, child]
 
 
+@pytest.mark.has_long_form
 @pytest.mark.parametrize("state", STATES)
 def test_worker_ends_in_every_state(signalled: dict[str, list[int]], state: str) -> None:
     """A process that only kill -9 ends holds up a deployment, and an orphan stays for ever."""

@@ -11,7 +11,8 @@ from coordq.errors import TaskFailed
 from tests.runtime.worker_process import WorkerProcess
 from tests.servers import Server
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 AGENT = """
 from concurrent.futures import ThreadPoolExecutor

@@ -11,9 +11,10 @@ import redis
 from coordq.client.client import Client
 from coordq.engine import keys
 from coordq.ids import shard_of
-from tests.forms import FULL
 from tests.runtime.worker_process import WorkerProcess, started
 from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 AGENT = """
 from coordq.work.handlers.agent import Agent
@@ -74,7 +75,7 @@ def test_burst_waits_for_children_but_not_for_approvals_or_delays(
     assert later.get().state == "suspended"
 
 
-@pytest.mark.skipif(not FULL, reason="slow: set FULL_SUITES=1")
+@pytest.mark.long
 def test_burst_runs_the_task_of_the_last_worker_that_died(
     tmp_path: Path, redis_url: str, client: Client
 ) -> None:

@@ -17,7 +17,6 @@ from tests.runtime.worker_process import AGENT
 from tests.waiting import wait_until_async
 
 
-@pytest.mark.live
 @pytest.mark.parametrize("command", ["drain", "stop", "kill"])
 def test_command_reaches_child_that_is_being_started(
     redis_url: str, namespace: str, tmp_path: Path, command: str

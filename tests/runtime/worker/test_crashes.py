@@ -14,8 +14,6 @@ from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-
 SHORT = {"beat_s": 0.3, "lease_s": 5.0}
 """Short enough to wait for, and longer than the machine may pause."""
 LONG_S = 600.0
@@ -30,6 +28,7 @@ def events(client: Client, task_id: str) -> list[str]:
 # -- a child dies ---------------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_tasks_of_a_killed_child_run_elsewhere_at_once(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -76,6 +75,7 @@ def test_no_task_is_lost_when_a_child_is_killed_under_load(
     assert (stats.ready, stats.running, stats.failed) == (0, 0, 0)
 
 
+@pytest.mark.quick
 def test_task_that_kills_its_workers_becomes_a_dead_letter(
     new_worker: NewWorker, client: Client
 ) -> None:
@@ -144,6 +144,7 @@ def test_orphaned_child_releases_its_claims(
     assert "released" in events(client, handle.id)
 
 
+@pytest.mark.quick
 def test_orphaned_child_ends(new_worker: NewWorker, client: Client, tmp_path: Path) -> None:
     """Also when a handler in a thread does not stop."""
     worker = new_worker()
@@ -157,6 +158,7 @@ def test_orphaned_child_ends(new_worker: NewWorker, client: Client, tmp_path: Pa
     wait_until(lambda: not _exists(child), what="the child's end")
 
 
+@pytest.mark.quick
 def test_tasks_of_a_killed_worker_run_after_their_lease(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -178,6 +180,7 @@ def test_tasks_of_a_killed_worker_run_after_their_lease(
 # -- a process freezes ----------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_worker_that_wakes_after_its_lease_is_refused(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:
@@ -200,6 +203,7 @@ def test_worker_that_wakes_after_its_lease_is_refused(
     assert "lease-expired" in kinds
 
 
+@pytest.mark.quick
 def test_blocked_child_keeps_its_leases(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

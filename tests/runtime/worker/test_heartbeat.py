@@ -26,8 +26,6 @@ from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 from tests.work.shard_client import claim_request
 
-pytestmark = pytest.mark.live
-
 BRIEF = b"\r\nGT\r\n"
 """A word that only short heartbeats contain."""
 
@@ -178,7 +176,6 @@ def test_change_of_state_is_reported_with_the_next_heartbeat(
     asyncio.run(run())
 
 
-@pytest.mark.chaos
 def test_worker_keeps_its_leases_while_redis_is_out_of_memory(
     new_server: Callable[..., Server], new_worker: NewWorker, namespace: str, tmp_path: Path
 ) -> None:

@@ -15,8 +15,6 @@ from tests.runtime.worker_process import started
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
-
 
 @pytest.fixture
 def server(new_server: Callable[..., Server]) -> Server:
@@ -124,6 +122,7 @@ def test_outage_longer_than_a_lease_cancels_tasks_but_loses_none(
     assert handle.get().crashes == 0, "no crash was counted"
 
 
+@pytest.mark.quick
 def test_worker_can_be_stopped_during_an_outage(server: Server, new_worker: NewWorker) -> None:
     """SIGTERM is obeyed without Redis."""
     worker = new_worker(server.url)

@@ -17,7 +17,8 @@ from coordq.runtime.executor.rerouter import code_version
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
+
 
 CODE = """
 import asyncio, os
@@ -66,6 +67,7 @@ def client(redis_url: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         yield client
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("args", "version"),
     [

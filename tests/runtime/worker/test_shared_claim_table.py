@@ -86,6 +86,7 @@ def test_half_written_slot_is_ignored(cut: int, before: str, after: str) -> None
     assert read <= {before, after}
 
 
+@pytest.mark.integration
 def test_reader_never_sees_a_mixture_of_two_writes() -> None:
     """The parent reads while the child writes, without a lock."""
     table = SharedClaimTable.create(slots=1, shards=1)
@@ -111,6 +112,7 @@ while True:
     table.close()
 
 
+@pytest.mark.integration
 def test_table_outlives_its_writer() -> None:
     """The parent releases what a killed child held."""
     table = SharedClaimTable.create(slots=1, shards=1)

@@ -12,8 +12,6 @@ from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess, started
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 
 @pytest.fixture
 def gate(tmp_path: Path) -> Path:
@@ -73,6 +71,7 @@ def test_second_sigterm_releases_running_tasks(
     assert (handle.get().state, handle.get().attempt, handle.get().crashes) == ("ready", 0, 0)
 
 
+@pytest.mark.quick
 def test_drain_timeout_releases_running_tasks(
     new_worker: NewWorker, client: Client, gate: Path
 ) -> None:
@@ -87,6 +86,7 @@ def test_drain_timeout_releases_running_tasks(
     assert (handle.get().state, handle.get().attempt) == ("ready", 0)
 
 
+@pytest.mark.quick
 def test_blocked_thread_does_not_keep_the_worker_from_ending(
     new_worker: NewWorker, client: Client, gate: Path
 ) -> None:

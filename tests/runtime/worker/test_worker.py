@@ -22,7 +22,7 @@ from tests.runtime.worker_process import WorkerProcess, started
 from tests.servers import Server
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.integration
 
 
 def info(client: Client) -> dict[str, Any]:

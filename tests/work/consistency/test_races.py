@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import Conflict
 from coordq.work.claim import Claim
@@ -82,6 +84,7 @@ def claim_all(shard: ShardClient, number: int) -> Report:
     return {"claims": [(each.id, each.fence) for each in taken]}
 
 
+@pytest.mark.has_long_form
 def test_thousands_of_tasks_are_each_claimed_once(shard: ShardClient, redis_url: str) -> None:
     """No fence is given out twice."""
     ids = enqueue_in_batches(shard, TASKS)

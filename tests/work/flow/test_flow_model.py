@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -86,6 +87,7 @@ def check_order(submitted: FlowPlan, said: list[tuple[str, str]]) -> None:
                 assert at[ended] < at[start]
 
 
+@pytest.mark.has_long_form
 @settings(
     max_examples=by_form(short=20, long=60),
     deadline=None,
@@ -110,6 +112,7 @@ def test_flows_end_like_the_model(engine: Engine, case: tuple[FlowPlan, Ends], s
     assert flows.fields(submitted)["left"] == "0"
 
 
+@pytest.mark.has_long_form
 @settings(
     max_examples=by_form(short=15, long=40),
     deadline=None,

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[3]
 PROGRAM = """
 from typing import Annotated, assert_type
@@ -62,13 +64,13 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def check(checker: str, project: Path, program: str) -> str:
     """What a type checker says about a program."""
+    pytest.importorskip(checker)
     (project / "program.py").write_text(program)
     command = [sys.executable, "-m", checker, "program.py"]
     done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
     return done.stdout + done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("checker", ["mypy", "basedpyright"])
 def test_exactly_the_wrong_lines_are_reported(checker: str, project: Path) -> None:
     """Dependencies are not asked of a producer, and its other arguments are still checked."""
@@ -79,7 +81,6 @@ def test_exactly_the_wrong_lines_are_reported(checker: str, project: Path) -> No
     assert reported == wrong, said
 
 
-@pytest.mark.slow
 def test_the_type_checker_sees_the_real_signature(project: Path) -> None:
     """The context and `async` are removed, arguments are checked, and results have their type."""
     said = check(

@@ -120,6 +120,7 @@ def test_an_undefined_name_is_refused() -> None:
         sign(handler).prepare()
 
 
+@pytest.mark.integration
 def test_simple_signatures_do_not_import_pydantic() -> None:
     """It would cost every worker megabytes, and every import a tenth of a second."""
     program = """if True:

@@ -16,7 +16,6 @@ from coordq.work.spawn import announce_spawn, as_spawn, keep_tasks
 from tests.work.shard_client import task_request
 from tests.work.shards.sharded_namespace import ShardedNamespace
 
-pytestmark = pytest.mark.live
 CHILD = SpawnRequest("job", {}, "child", has_key=True, after=(), options={})
 
 

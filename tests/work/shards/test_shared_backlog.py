@@ -20,8 +20,6 @@ from tests.waiting import wait_until
 from tests.work.shard_client import task_request
 from tests.work.shards.sharded_namespace import SHARDS, ShardedNamespace
 
-pytestmark = pytest.mark.live
-
 
 def offer(client: Client, shard: int, text: str = "") -> bool:
     with suppress(QueueFull):

@@ -18,8 +18,6 @@ from tests.waiting import wait_until
 from tests.work.shard_client import claim_request
 from tests.work.shards.sharded_namespace import ShardedNamespace
 
-pytestmark = pytest.mark.live
-
 
 def enqueue_in_order(shards: ShardedNamespace, *where: int) -> list[str]:
     """Each task has a millisecond of its own."""

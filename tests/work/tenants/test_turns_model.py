@@ -11,6 +11,7 @@ import secrets
 from collections import deque
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
@@ -127,6 +128,7 @@ class TurnsMachine(RuleBasedStateMachine):
         self.engine.close()
 
 
+@pytest.mark.has_long_form
 def test_turns_agree_with_the_model(redis_url: str) -> None:
     """For any order of arrivals, ends and new weights."""
     machine = type("Judged", (TurnsMachine,), {"url": redis_url})

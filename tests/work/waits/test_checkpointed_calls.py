@@ -15,8 +15,6 @@ from coordq.errors import TaskFailed
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 agent = Agent("checkpointed")
 deployed: dict[str, Any] = {}
 children: list[Any] = []

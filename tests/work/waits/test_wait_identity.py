@@ -16,8 +16,6 @@ from coordq.errors import Conflict, WaitExpired
 from coordq.testing import InProcessWorker
 from tests.waiting import wait_until
 
-pytestmark = pytest.mark.live
-
 agent = Agent("asker")
 deployed: list[tuple[str, str]] = []
 """The waits of `ask`, as signal and key; without a signal it is an approval."""

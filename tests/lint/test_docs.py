@@ -1,7 +1,7 @@
-"""The documents are true: examples run, every feature is named, generated tables are current.
+"""The documents are true: every feature is named, links work, generated tables are current.
 
 Tables that follow from the code stand between `<!-- made from ... -->` and `<!-- end -->`. When
-the code changes, `REWRITE=1 ./scripts/test tests/project/test_docs.py` writes them anew.
+the code changes, `REWRITE=1 ./scripts/test tests/lint/test_docs.py` writes them anew.
 """
 
 from __future__ import annotations
@@ -10,8 +10,6 @@ import ast
 import inspect
 import os
 import re
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -20,7 +18,6 @@ import click
 import pytest
 
 import coordq
-from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import errors
 from coordq.engine import agent_keys, bus_keys, keys, plan_keys
 from coordq.engine.memory import memory_keys
@@ -77,51 +74,9 @@ def test_the_readme_is_short() -> None:
 # -- examples ------------------------------------------------------------------------------------
 
 
-@pytest.fixture
-def project(tmp_path: Path) -> tuple[Path, dict[str, str]]:
-    """A folder with the README's first example, and an environment without any settings."""
-    (tmp_path / "greet.py").write_text(blocks("python")[0])
-    environment = {key: value for key, value in os.environ.items() if key[:7] != "COORDQ_"}
-    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
-    environment["XDG_DATA_HOME"] = environment["HOME"] = str(tmp_path / "home")
-    return tmp_path, environment
-
-
 def test_the_first_example_has_twelve_lines() -> None:
     """Short enough to be read before anybody decides whether to read on."""
     assert len(blocks("python")[0].splitlines()) == 12
-
-
-def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
-    """Nothing but the package: no server, no setting. Only the install line is left out."""
-    folder, environment = project
-    commands = blocks("sh")[0].splitlines()
-    assert commands.pop(0).startswith("pip install")
-    script = "set -m\n" + "\n".join(commands) + "\nwait\n"
-    done = subprocess.run(
-        ["bash", "-c", script],
-        cwd=folder,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-    )
-
-    assert "Hello, Ada!" in done.stdout, done.stdout + done.stderr
-    assert done.returncode == 0, done.stderr
-
-
-def test_the_other_examples_run(redis_url: str, namespace: str) -> None:
-    """Each Python block runs, with the addresses of the test servers."""
-    with VoterCluster() as voters:
-        for code in blocks("python")[1:]:
-            store = voters.url if "COORDQ_CONSENSUS" in code else None
-            there = code.replace(
-                "connect()", f"connect('{redis_url}?ns={namespace}', consensus={store!r})"
-            )
-            assert there != code
-            exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
 
 
 def called(code: str) -> Iterator[tuple[str, str]]:

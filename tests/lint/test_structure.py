@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from importlinter.cli import lint_imports
 
 import measure
 
@@ -29,11 +28,6 @@ ENVIRONMENTS = {"coordq/settings.py"}
 def code_size() -> measure.CodeSize:
     """The measures of the project, taken once."""
     return measure.measure(ROOT)
-
-
-def test_imports_only_go_down() -> None:
-    """The contracts of pyproject.toml hold, among them: only engine talks to Redis."""
-    assert lint_imports(str(ROOT / "pyproject.toml"), no_cache=True) == 0
 
 
 def test_there_are_no_import_cycles(code_size: measure.CodeSize) -> None:

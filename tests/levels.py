@@ -1,0 +1,70 @@
+"""A pytest plugin that gives each test one of three levels, and runs the level that is asked for.
+
+A test is `quick` unless it, its parameters or its module are marked `integration` or `long`, or it
+uses one of `INTEGRATION_FIXTURES`. The marker `quick` exempts a test from the level of its module
+and its fixtures. CONTRIBUTING.md says what belongs to which level.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+LEVELS = ("quick", "integration", "long")
+INTEGRATION_FIXTURES = frozenset(
+    {"cluster", "new_spawner", "new_supervisor", "new_worker", "postgres", "sentinel_group"}
+)
+
+_running_level: str | None = None
+
+
+def level_of(test: pytest.Item) -> str:
+    """The highest level that the markers and the fixtures of a test ask for."""
+    names = {marker.name for marker in test.own_markers}
+    if "quick" not in names:
+        names |= {marker.name for marker in test.iter_markers()}
+        if INTEGRATION_FIXTURES.intersection(getattr(test, "fixturenames", ())):
+            names.add("integration")
+    return max(names.intersection(LEVELS), key=LEVELS.index, default="quick")
+
+
+def forbid_in_quick_tests(what: str) -> None:
+    """Fails a quick test that needs `what`: CI would skip it first and not select it later."""
+    if _running_level == "quick":
+        pytest.fail(f"A quick test cannot use {what}. Mark it `integration` or `long`.")
+
+
+def _chosen_level(config: pytest.Config) -> str:
+    """The value of `--level`. By default, a run that names its tests takes all of them."""
+    by_path = config.args_source is pytest.Config.ArgsSource.ARGS
+    names_tests = by_path or config.option.keyword or config.option.markexpr
+    return str(config.option.level or ("all" if names_tests else "quick"))
+
+
+def _is_selected(test: pytest.Item, level: str) -> bool:
+    runs_again = level == "long" and test.get_closest_marker("has_long_form") is not None
+    return runs_again or level in {"all", level_of(test)}
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--level",
+        choices=[*LEVELS, "all"],
+        help="Run the tests of this level only. Default: all with a path, -k or -m, else quick.",
+    )
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    """Says that tests are left out: with `-n`, pytest does not."""
+    return f"level: {_chosen_level(config)} (--level takes {', '.join(LEVELS)} or all)"
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    level = _chosen_level(config)
+    config.hook.pytest_deselected(items=[test for test in items if not _is_selected(test, level)])
+    items[:] = [test for test in items if _is_selected(test, level)]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    global _running_level  # noqa: PLW0603 - helpers of tests have no access to the request
+    _running_level = level_of(item)

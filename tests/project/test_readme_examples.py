@@ -1,0 +1,63 @@
+"""The examples of the README run as they are written."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.coordination.voter_cluster import VoterCluster
+
+README = (Path(__file__).parents[2] / "README.md").read_text()
+
+
+def blocks(language: str) -> list[str]:
+    """The code blocks in a language, in order."""
+    return re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> tuple[Path, dict[str, str]]:
+    """A folder with the README's first example, and an environment without any settings."""
+    (tmp_path / "greet.py").write_text(blocks("python")[0])
+    environment = {key: value for key, value in os.environ.items() if key[:7] != "COORDQ_"}
+    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
+    environment["XDG_DATA_HOME"] = environment["HOME"] = str(tmp_path / "home")
+    return tmp_path, environment
+
+
+def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) -> None:
+    """Nothing but the package: no server, no setting. Only the install line is left out."""
+    folder, environment = project
+    commands = blocks("sh")[0].splitlines()
+    assert commands.pop(0).startswith("pip install")
+    script = "set -m\n" + "\n".join(commands) + "\nwait\n"
+    done = subprocess.run(
+        ["bash", "-c", script],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=240,
+        check=False,
+    )
+
+    assert "Hello, Ada!" in done.stdout, done.stdout + done.stderr
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.integration
+def test_the_other_examples_run(redis_url: str, namespace: str) -> None:
+    """Each Python block runs, with the addresses of the test servers."""
+    with VoterCluster() as voters:
+        for code in blocks("python")[1:]:
+            store = voters.url if "COORDQ_CONSENSUS" in code else None
+            there = code.replace(
+                "connect()", f"connect('{redis_url}?ns={namespace}', consensus={store!r})"
+            )
+            assert there != code
+            exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
