@@ -8,12 +8,16 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from coordq.bus.consumer_group import unsubscribe
 from coordq.bus.exclusive_consumer import acquire_exclusive_consumer
 from coordq.bus.receive import settle_all
 from coordq.engine.sync_engine import open_engine
 from tests.bus.bus_shard import BusShard
 from tests.waiting import wait_until
+
+pytestmark = pytest.mark.integration
 
 PROCESSES = 4
 EACH = 300
@@ -82,6 +86,7 @@ def consume_all(bus: BusShard, number: int) -> Report:
     return {"handled": handled, "after": after}
 
 
+@pytest.mark.quick
 def test_every_message_is_handled_and_none_after_its_acknowledgement(
     bus: BusShard, redis_url: str
 ) -> None:

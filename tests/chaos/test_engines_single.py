@@ -36,7 +36,9 @@ def kinds(client: Client) -> set[str]:
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("appendfsync", ["always", "everysec"])
+@pytest.mark.parametrize(
+    "appendfsync", ["always", pytest.param("everysec", marks=pytest.mark.integration)]
+)
 def test_a_redis_killed_under_load_keeps_its_tasks(
     new_server: NewServer, namespace: str, log: ExecutionLog, appendfsync: str
 ) -> None:

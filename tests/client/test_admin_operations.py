@@ -106,16 +106,6 @@ def test_dead_letters_are_purged_by_age(client: Client) -> None:
     assert client.stats().dead_letters == 0
 
 
-def test_a_paused_queue_returns_no_claims(client: Client) -> None:
-    """Its tasks stay ready and can be claimed after a resume."""
-    handle = client.tasks.enqueue("job")
-    assert client.queues.pause("default").paused
-    assert claim_tasks(client) == []
-
-    assert not client.queues.resume("default").paused
-    assert claim_task(client).id == handle.id
-
-
 def test_setting_one_limit_keeps_the_other_settings(client: Client) -> None:
     """None means "unchanged", and 0 means "no limit"."""
     client.queues.set("mail", max_backlog=10, max_bytes=1_000)

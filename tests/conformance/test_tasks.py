@@ -270,9 +270,9 @@ def test_priorities_are_kept(client: Client, worker: SimulatedWorker) -> None:
 def test_a_paused_queue_gives_nothing(client: Client, worker: SimulatedWorker) -> None:
     """The pause applies to every shard."""
     client.tasks.enqueue_many([("job", {})] * 8)
-    client.queues.pause("default")
+    assert client.queues.pause("default").paused
     assert worker.claim(8) == []
-    client.queues.resume("default")
+    assert not client.queues.resume("default").paused
     assert len(worker.claim(8)) == 8
 
 

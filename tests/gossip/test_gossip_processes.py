@@ -79,7 +79,6 @@ def test_a_worker_without_redis_is_cut_off_and_a_killed_one_is_dead(
     assert "gossip" in events(client, "worker-dead")[-1][2]
 
 
-@pytest.mark.quick
 def test_a_stopped_worker_is_dead_in_gossip_and_keeps_its_claim(
     client: Client, tmp_path: Path, new_worker: NewWorker, new_supervisor: NewSupervisor
 ) -> None:

@@ -18,7 +18,7 @@ from coordq.state.plans.replica import Replica
 from tests.forms import FULL
 from tests.plans.replicas import new_replica, send, trim
 
-pytestmark = pytest.mark.has_long_form
+pytestmark = [pytest.mark.integration, pytest.mark.has_long_form]
 
 EDITS = ["write", "write", "count", "append", "label", "churn", "churn"]
 DELIVERY = ["send", "lose_request", "lose_reply", "receive", "receive_some"]

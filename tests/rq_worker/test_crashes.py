@@ -54,7 +54,14 @@ def expire_started_entries(queue: Queue) -> None:
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("victim", ["horse", "child", "all"])
+@pytest.mark.parametrize(
+    "victim",
+    [
+        pytest.param("horse", marks=pytest.mark.integration),
+        pytest.param("child", marks=pytest.mark.integration),
+        "all",
+    ],
+)
 def test_a_killed_job_runs_again(
     new_worker: NewWorker, queue: Queue, client: coordq.Client, victim: str
 ) -> None:
@@ -125,7 +132,6 @@ def test_with_one_attempt_a_killed_workers_job_is_abandoned(
     assert len(runs(job)) == 2
 
 
-@pytest.mark.quick
 @pytest.mark.parametrize("options", [{}, {"result_ttl": 0}, {"retry": Retry(max=1, interval=600)}])
 def test_a_kill_after_the_commit_repeats_nothing(
     new_worker: NewWorker, queue: Queue, client: coordq.Client, options: dict[str, object]
@@ -166,6 +172,7 @@ def test_a_kill_after_the_claim_loses_nothing(new_worker: NewWorker, queue: Queu
     assert queue.started_job_registry.get_job_ids() == []
 
 
+@pytest.mark.quick
 def test_a_worker_that_lost_its_lease_commits_nothing(new_worker: NewWorker, queue: Queue) -> None:
     """The fence: its horse wakes after the job has finished elsewhere, just before its commit."""
     frozen = new_worker(*FAST_LEASE)

@@ -5,18 +5,22 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from coordq.client.client import Client, connect
+from coordq.runtime.executor.loader import load
+from coordq.testing import InProcessWorker
 from tests.runtime.message_agents import AGENT, NewListeningWorker, ReadNotes
 from tests.runtime.spawner_process import SpawnerProcess
 from tests.runtime.supervisor_process import SupervisorProcess
 from tests.runtime.worker_process import WorkerProcess
 
 NewWorker = Callable[..., WorkerProcess]
+NewThreadWorker = Callable[..., InProcessWorker]
 NewSupervisor = Callable[..., SupervisorProcess]
 NewSpawner = Callable[..., SpawnerProcess]
 
@@ -35,6 +39,22 @@ def new_worker(tmp_path: Path, redis_url: str, namespace: str) -> Iterator[NewWo
 
         def start(url: str = redis_url, **settings: Any) -> WorkerProcess:
             worker = WorkerProcess(tmp_path, url, namespace, **settings)
+            return stack.enter_context(worker)
+
+        yield start
+
+
+@pytest.fixture
+def new_thread_worker(redis_url: str, namespace: str) -> Iterator[NewThreadWorker]:
+    """Runs the agents of files in this process: `new_thread_worker(targets=[file])`.
+
+    It costs far less than `new_worker`. Take it unless signals, forks or kills are the subject.
+    """
+    with ExitStack() as stack:
+
+        def start(url: str = redis_url, *, targets: list[str], **options: Any) -> InProcessWorker:
+            client = stack.enter_context(connect(url, namespace=namespace))
+            worker = InProcessWorker(client, *load(targets).agents, drain_timeout=0, **options)
             return stack.enter_context(worker)
 
         yield start
@@ -76,6 +96,14 @@ def new_listening_worker(new_worker: NewWorker, tmp_path: Path) -> NewListeningW
         return new_worker(targets=(str(file),), **settings)
 
     return start
+
+
+@pytest.fixture
+def new_listening_thread(new_thread_worker: NewThreadWorker, tmp_path: Path) -> NewListeningWorker:
+    """Runs the agents of `new_listening_worker` in this process."""
+    file = tmp_path / "listening.py"
+    file.write_text(textwrap.dedent(AGENT))
+    return partial(new_thread_worker, targets=[str(file)])
 
 
 @pytest.fixture

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import textwrap
+from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 from coordq.client.client import Client
-from tests.runtime.conftest import NewWorker
-from tests.runtime.worker_process import WorkerProcess
 
 AGENT = """
     import asyncio
@@ -219,7 +219,10 @@ AGENT = """
 """
 
 
-def lasting(new_worker: NewWorker, folder: Path, **settings: object) -> WorkerProcess:
+W = TypeVar("W")
+
+
+def lasting(new_worker: Callable[..., W], folder: Path, **settings: object) -> W:
     """Start a worker with the agent of this module."""
     file = folder / "lasting.py"
     file.write_text(textwrap.dedent(AGENT))

@@ -54,7 +54,9 @@ def requested(group: JudgeGroup, server: Server, task_id: str) -> Decision:
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("keeps_journal", [True, False])
+@pytest.mark.parametrize(
+    "keeps_journal", [True, pytest.param(False, marks=pytest.mark.integration)]
+)
 def test_a_killed_judge_does_not_equivocate(
     group: JudgeGroup, server: Server, *, keeps_journal: bool
 ) -> None:

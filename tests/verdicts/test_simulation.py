@@ -18,6 +18,8 @@ from coordq.consensus.byzantine.vote_tally import VoteTally
 from tests.forms import FULL
 from tests.verdicts.simulator import ATTACKS, PropertyBroken, Simulation
 
+pytestmark = pytest.mark.integration
+
 SEEDS_PER_TEST = 1000 if FULL else 300
 
 
@@ -26,6 +28,7 @@ def simulate(seeds: range, size: int | None = None) -> Counter[str]:
     return sum((Simulation(seed, size).run() for seed in seeds), Counter())
 
 
+@pytest.mark.quick
 @pytest.mark.has_long_form
 @pytest.mark.parametrize("first", range(0, 10_000 if FULL else 1, SEEDS_PER_TEST))
 def test_liars_break_no_promise(first: int) -> None:
@@ -37,7 +40,7 @@ def test_liars_break_no_promise(first: int) -> None:
     assert seen.keys() >= {*ATTACKS, *ends, *cases}
 
 
-@pytest.mark.has_long_form
+@pytest.mark.long
 def test_ten_liars_among_31_break_no_promise() -> None:
     """The largest group that is recommended."""
     assert simulate(range(8 if FULL else 1), size=31)

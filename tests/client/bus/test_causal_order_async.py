@@ -17,6 +17,8 @@ from coordq.errors import Conflict
 from tests.client.bus.causal_helpers import LONG_TIMEOUT, sharded, visibility_deadlines
 from tests.waiting import wait_until_async
 
+pytestmark = pytest.mark.integration
+
 
 async def receive_next(messages: AsyncSubscription) -> Any:
     """The next message, acknowledged."""

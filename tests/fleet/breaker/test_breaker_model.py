@@ -30,6 +30,8 @@ from tests.fleet.breaker.breaker_model import Model
 from tests.forms import by_form
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 FEW = st.integers(0, 4)
 
 

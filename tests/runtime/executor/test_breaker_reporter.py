@@ -15,7 +15,7 @@ from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.agent import Agent
 from coordq.work.stored_error import error_body
 from tests.fleet.breaker.breaker_helpers import pass_time, read_breaker
-from tests.runtime.conftest import NewWorker
+from tests.runtime.conftest import NewThreadWorker
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
 
@@ -54,11 +54,11 @@ ADA = "agent:ada"
 
 
 @pytest.fixture
-def client(new_worker: NewWorker, client: Client, tmp_path: Path) -> Client:
+def client(new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path) -> Client:
     """A client, while a worker with both agents runs."""
     file = tmp_path / "fused.py"
     file.write_text(textwrap.dedent(AGENTS))
-    new_worker(targets=(str(file),), concurrency=4)
+    new_thread_worker(targets=(str(file),), concurrency=4)
     return client
 
 

@@ -10,7 +10,7 @@ import pytest
 from coordq.client.client import Client
 from coordq.engine import keys
 from coordq.work.handlers.backoff import Backoff
-from tests.runtime.conftest import NewWorker
+from tests.runtime.conftest import NewThreadWorker, NewWorker
 from tests.runtime.suspending_tasks import kinds, lasting
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
@@ -72,10 +72,10 @@ def test_checkpoint_of_a_lost_claim_stops_the_handler(
 
 
 def test_inputs_are_loaded_before_arguments_are_checked(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Results of other tasks are inserted into the arguments."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     first = client.tasks.enqueue("echo", {"text": "a"})
     second = client.tasks.enqueue("joined", {"parts": [1]})
     broken = client.tasks.enqueue("broken")
@@ -92,10 +92,10 @@ def test_inputs_are_loaded_before_arguments_are_checked(
 
 
 def test_missing_input_fails_the_task_at_once(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Another attempt would not help. The message names the missing task."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     gone = client.tasks.enqueue("echo", {"text": "a"})
     gone.result(timeout=60)
     client.engine.execute(0, "DEL", keys.task(keys.root(client.namespace, 0), gone.id))

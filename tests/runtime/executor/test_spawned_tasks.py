@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import signal
 import textwrap
+from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 
 from coordq.client.client import Client
 from coordq.ids import child_id
 from coordq.work.flow.flow import Flow
-from tests.runtime.conftest import NewWorker
-from tests.runtime.worker_process import WorkerProcess, started
+from tests.runtime.conftest import NewThreadWorker, NewWorker
+from tests.runtime.worker_process import started
 from tests.waiting import wait_until
 
 AGENT = """
@@ -77,7 +79,10 @@ AGENT = """
 """
 
 
-def start_worker(new_worker: NewWorker, folder: Path, **settings: object) -> WorkerProcess:
+W = TypeVar("W")
+
+
+def start_worker(new_worker: Callable[..., W], folder: Path, **settings: object) -> W:
     """Start a worker with the agent of this module."""
     file = folder / "grower.py"
     file.write_text(textwrap.dedent(AGENT))
@@ -114,10 +119,10 @@ def test_repeated_run_spawns_its_tasks_only_once(
 
 
 def test_spawned_tasks_belong_to_the_flow(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """The flow waits for them, counts them, and knows them by their key."""
-    start_worker(new_worker, tmp_path, concurrency=1)
+    start_worker(new_thread_worker, tmp_path, concurrency=1)
     gate = tmp_path / "gate"
     gate.touch()
     flow = Flow("growing")
@@ -133,10 +138,10 @@ def test_spawned_tasks_belong_to_the_flow(
 
 
 def test_spawned_tasks_run_in_the_order_of_their_dependencies(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Here the parent is in no flow, and runs in a thread."""
-    start_worker(new_worker, tmp_path)
+    start_worker(new_thread_worker, tmp_path)
 
     words = client.tasks.run("in_order", {"path": str(tmp_path / "words")}, wait_timeout=60)
 
@@ -144,10 +149,10 @@ def test_spawned_tasks_run_in_the_order_of_their_dependencies(
 
 
 def test_every_worker_can_expand_a_map(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """A built-in task creates the steps when the list is known."""
-    start_worker(new_worker, tmp_path)
+    start_worker(new_thread_worker, tmp_path)
     flow = Flow("audits")
     files = flow.task("listing", {"n": 30}, key="listing")
     audits = flow.map("audit", files, into="file", key="audit")
@@ -160,10 +165,10 @@ def test_every_worker_can_expand_a_map(
 
 
 def test_waiting_for_a_failed_task_returns_the_result_of_its_fallback(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Also from outside the flow, and whether the fallback has started or not."""
-    start_worker(new_worker, tmp_path)
+    start_worker(new_thread_worker, tmp_path)
     gate = tmp_path / "gate"
     flow = Flow("fallbacks")
     flow.task("risky", {"path": str(gate)}, key="risky", fallback=[("echo", {"text": "instead"})])

@@ -19,7 +19,7 @@ from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import Middleware
 from coordq.work.task import Task
 from tests.claims import claim_of, error_of, outcome_of
-from tests.runtime.conftest import NewWorker
+from tests.runtime.conftest import NewThreadWorker, NewWorker
 from tests.runtime.suspending_tasks import kinds, lasting
 from tests.runtime.worker_process import started
 from tests.servers import Server
@@ -74,10 +74,10 @@ def test_task_and_its_children_need_only_one_slot(
 
 
 def test_handler_runs_again_after_each_wait(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Earlier waits return their values at once."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     gate = tmp_path / "gate"
     handle = client.tasks.enqueue("patient", {"path": str(gate)})
 
@@ -138,10 +138,10 @@ def _succeeded(client: Client, some: int) -> bool:
 
 
 def test_rejection_and_timeout_raise_exceptions(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """If the handler does not catch them, the attempt fails; the error tells who rejected it."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     rejected = client.tasks.enqueue("patient", {"path": str(tmp_path / "x")}, max_attempts=1)
     wait_until_suspended(client, rejected.id)
 
@@ -155,10 +155,10 @@ def test_rejection_and_timeout_raise_exceptions(
 
 
 def test_waiting_for_a_task_may_have_a_timeout(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """The child goes on. Later runs of the handler get the same timeout error."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     handle = client.tasks.enqueue("hasty")
 
     assert handle.result(timeout=60) == ["wait-expired", "b"]
@@ -166,10 +166,10 @@ def test_waiting_for_a_task_may_have_a_timeout(
 
 
 def test_sleeping_task_occupies_no_slot_and_costs_no_attempt(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Two tasks sleep at the same time, and a third one runs in the only slot."""
-    lasting(new_worker, tmp_path, concurrency=1)
+    lasting(new_thread_worker, tmp_path, concurrency=1)
     sleepers = [client.tasks.enqueue("sleeper", {"seconds": 2}) for _ in range(2)]
     for handle in sleepers:
         wait_until(partial(_has_slept, client, handle.id), what="the sleep")
@@ -219,10 +219,10 @@ def test_parallel_waits_are_handled_one_by_one(
 
 
 def test_failed_children_raise_exceptions_or_return_errors(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Results have the order of the ids; a single id has a single result."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     settled = client.tasks.enqueue("settled")
     unsettled = client.tasks.enqueue("unsettled")
 
@@ -232,20 +232,20 @@ def test_failed_children_raise_exceptions_or_return_errors(
 
 
 def test_task_that_waits_for_itself_ends_as_a_dead_letter(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """Otherwise it would be suspended forever."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     handle = client.tasks.enqueue("selfish")
 
     assert ended(client, handle.id).reason == "dependency-cycle"
 
 
 def test_middleware_is_told_that_a_run_is_suspended(
-    new_worker: NewWorker, client: Client, tmp_path: Path
+    new_thread_worker: NewThreadWorker, client: Client, tmp_path: Path
 ) -> None:
     """That is neither a success nor a failure: a tracer closes its span."""
-    lasting(new_worker, tmp_path)
+    lasting(new_thread_worker, tmp_path)
     handle = client.tasks.enqueue("observed")
     wait_until_suspended(client, handle.id)
     approve(client, handle.id, value="yes")
@@ -279,12 +279,12 @@ def test_hook_of_a_sync_handler_cannot_block_the_event_loop() -> None:
 
 
 def test_a_task_waits_for_one_of_another_shard(
-    new_worker: NewWorker, redis_url: str, namespace: str, tmp_path: Path
+    new_thread_worker: NewThreadWorker, redis_url: str, namespace: str, tmp_path: Path
 ) -> None:
     """The worker passes the news on; there is no supervisor."""
     url = f"{redis_url}?ns={namespace}&shards=2"
     with connect(url) as client:
-        lasting(new_worker, tmp_path, url=url)
+        lasting(new_thread_worker, tmp_path, url=url)
         far = client.tasks.enqueue("echo", {"text": "x"}, id=new_id(1), delay=3600)
         handle = client.tasks.enqueue("waiter", {"ids": [far.id]}, id=new_id(0))
         wait_until(lambda: handle.get().state == "suspended", what="the wait")
@@ -295,7 +295,6 @@ def test_a_task_waits_for_one_of_another_shard(
         assert (done.state, done.attempt) == ("succeeded", 1)
 
 
-@pytest.mark.quick
 def test_a_loop_that_is_killed_after_a_checkpoint_asks_and_spawns_anew(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

@@ -10,9 +10,9 @@ import pytest
 
 from coordq.client.client import Client
 from coordq.errors import FlowFailed
+from coordq.testing import InProcessWorker
 from coordq.work.flow.flow import Flow
-from tests.runtime.conftest import NewWorker
-from tests.runtime.worker_process import WorkerProcess
+from tests.runtime.conftest import NewThreadWorker
 from tests.waiting import wait_until
 
 PANEL = """
@@ -45,10 +45,10 @@ PANEL = """
 
 
 @pytest.fixture
-def panel(new_worker: NewWorker, tmp_path: Path) -> WorkerProcess:
+def panel(new_thread_worker: NewThreadWorker, tmp_path: Path) -> InProcessWorker:
     """A worker with the agent of this module."""
     (tmp_path / "panel.py").write_text(textwrap.dedent(PANEL))
-    return new_worker(targets=(str(tmp_path / "panel.py"),), concurrency=4)
+    return new_thread_worker(targets=(str(tmp_path / "panel.py"),), concurrency=4)
 
 
 def run(client: Client, flow: Flow) -> Any:

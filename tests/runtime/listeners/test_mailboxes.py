@@ -16,10 +16,10 @@ from tests.waiting import wait_until
 
 
 def test_result_of_a_mailbox_handler_is_the_reply(
-    new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
+    new_listening_thread: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
     """Answering needs no second call."""
-    new_listening_worker()
+    new_listening_thread()
 
     send(client, "@ada", "hello", kind="ask", reply_to=reply_address(0, "me"), sender="bob")
 
@@ -29,10 +29,10 @@ def test_result_of_a_mailbox_handler_is_the_reply(
 
 
 def test_reply_may_have_several_parts(
-    new_listening_worker: NewListeningWorker, client: Client
+    new_listening_thread: NewListeningWorker, client: Client
 ) -> None:
     """The result of the handler is ignored then."""
-    new_listening_worker()
+    new_listening_thread()
 
     send(client, "@ada", ["a", "b"], kind="parts", reply_to=reply_address(0, "me"))
 
@@ -41,10 +41,10 @@ def test_reply_may_have_several_parts(
 
 
 def test_sender_receives_the_error(
-    new_listening_worker: NewListeningWorker, client: Client
+    new_listening_thread: NewListeningWorker, client: Client
 ) -> None:
     """It is sent at once if a retry would not help."""
-    new_listening_worker()
+    new_listening_thread()
 
     send(client, "@ada", {"no": "text"}, kind="ask", reply_to=reply_address(0, "me"))
 
@@ -55,10 +55,10 @@ def test_sender_receives_the_error(
 
 
 def test_unreadable_message_becomes_a_dead_letter(
-    new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
+    new_listening_thread: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
     """The worker goes on with the next message."""
-    new_listening_worker()
+    new_listening_thread()
     send(client, "orders.created", {"number": 1})
     wait_until(lambda: notes("hears"), what="the first")
     root = keys.root(client.namespace, 0)
@@ -74,10 +74,10 @@ def test_unreadable_message_becomes_a_dead_letter(
 
 
 def test_events_of_tasks_are_topics(
-    new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
+    new_listening_thread: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
     """Agents can react to what happens to tasks."""
-    new_listening_worker()
+    new_listening_thread()
 
     handle = client.tasks.enqueue("done")
     handle.result(timeout=60)
@@ -90,7 +90,7 @@ def test_events_of_tasks_are_topics(
 
 
 def test_message_that_the_new_topology_forbids_is_returned(
-    new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
+    new_listening_thread: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
     """It was allowed when it was sent."""
     client.bus.add_group(ConsumerGroup("@ada"))
@@ -99,7 +99,7 @@ def test_message_that_the_new_topology_forbids_is_returned(
     client.bus.send("ada", "from eve", sender="eve")
     client.topology.set("graph", links=[("ada", "eve"), ("bob", "eve")], in_flight="return")
 
-    new_listening_worker()
+    new_listening_thread()
 
     wait_until(lambda: dead_messages(client), what="the dead letter")
     wait_until(lambda: notes("reads"), what="the other message")

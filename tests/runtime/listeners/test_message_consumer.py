@@ -34,10 +34,10 @@ def test_each_agent_handles_a_message_once(
 
 
 def test_message_handlers_support_middleware_dependencies_and_threads(
-    new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
+    new_listening_thread: NewListeningWorker, client: Client, notes: ReadNotes
 ) -> None:
     """They are written like handlers of tasks."""
-    new_listening_worker()
+    new_listening_thread()
 
     send(client, "threads.one", {"number": 7})
 
@@ -46,12 +46,14 @@ def test_message_handlers_support_middleware_dependencies_and_threads(
     assert notes("before") == [["@ada.threaded", "threads.one"]]
 
 
-@pytest.mark.quick
 def test_failed_message_is_retried_and_becomes_a_dead_letter(
-    new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes
+    new_listening_thread: NewListeningWorker,
+    client: Client,
+    notes: ReadNotes,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """The dead letter has the type, the message and the traceback of the error."""
-    worker = new_listening_worker()
+    new_listening_thread()
 
     send(client, "rough.sea", {"number": 5})
 
@@ -61,7 +63,7 @@ def test_failed_message_is_retried_and_becomes_a_dead_letter(
     assert letter.reason == "exception: ValueError: unlucky 5"
     assert (letter.group, letter.deliveries) == ("ada.fails", 2)
     assert "in fails" in letter.to_json()["traceback"]
-    assert "in fails" in worker.log()
+    assert "in fails" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -69,10 +71,10 @@ def test_failed_message_is_retried_and_becomes_a_dead_letter(
     [({"number": 0}, "rejected"), ({"number": "x"}, "invalid-arguments"), ([], "invalid-argum")],
 )
 def test_rejected_message_becomes_a_dead_letter_at_once(
-    new_listening_worker: NewListeningWorker, client: Client, body: Any, reason: str
+    new_listening_thread: NewListeningWorker, client: Client, body: Any, reason: str
 ) -> None:
     """The handler rejects it, or the arguments do not match."""
-    new_listening_worker()
+    new_listening_thread()
 
     send(client, "rough.sea", body)
 
@@ -117,10 +119,10 @@ def test_visibility_timeout_is_extended_while_the_handler_runs(
 
 
 def test_concurrency_of_a_message_handler_is_respected(
-    new_listening_worker: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
+    new_listening_thread: NewListeningWorker, client: Client, notes: ReadNotes, tmp_path: Path
 ) -> None:
     """The other messages wait in the process or in Redis."""
-    new_listening_worker(concurrency=8)
+    new_listening_thread(concurrency=8)
     gate = tmp_path / "gate"
     send(client, "slow.one", *[{"path": str(gate)}] * 5)
     wait_until(lambda: len(notes("gated")) == 2, what="two starts")

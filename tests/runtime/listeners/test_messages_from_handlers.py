@@ -14,7 +14,8 @@ from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
 from coordq.client.client import Client
 from coordq.client.sync_api.subscription import Subscription
-from tests.runtime.conftest import NewWorker
+from coordq.testing import InProcessWorker
+from tests.runtime.conftest import NewThreadWorker, NewWorker
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
@@ -103,11 +104,23 @@ AGENTS = """
 
 
 @pytest.fixture
-def worker(new_worker: NewWorker, tmp_path: Path) -> WorkerProcess:
-    """A worker with both agents."""
+def targets(tmp_path: Path) -> tuple[str]:
+    """The file with both agents."""
     file = tmp_path / "speaking.py"
     file.write_text(textwrap.dedent(AGENTS))
-    return new_worker(targets=(str(file),), concurrency=4)
+    return (str(file),)
+
+
+@pytest.fixture
+def worker(new_worker: NewWorker, targets: tuple[str]) -> WorkerProcess:
+    """A worker with both agents, whose child can be killed."""
+    return new_worker(targets=targets, concurrency=4)
+
+
+@pytest.fixture
+def thread_worker(new_thread_worker: NewThreadWorker, targets: tuple[str]) -> InProcessWorker:
+    """A worker with both agents, in this process."""
+    return new_thread_worker(targets=targets, concurrency=4)
 
 
 @pytest.fixture
@@ -139,15 +152,13 @@ def lines(folder: Path, name: str) -> list[str]:
     return file.read_text().splitlines() if file.exists() else []
 
 
-def test_message_names_the_message_that_caused_it(
-    worker: WorkerProcess, client: Client, receive: Receive
-) -> None:
+@pytest.mark.usefixtures("thread_worker")
+def test_message_names_the_message_that_caused_it(client: Client, receive: Receive) -> None:
     """Correlation id and trace are copied, also from a thread."""
     sent = client.bus.publish("orders.new", 7, correlation_id="deal", trace=TRACE, sender="shop")
 
     received = {one.topic: one for one in (receive(), receive())}
 
-    assert worker.running
     assert received.keys() == {"said.loop", "said.thread"}
     for one in received.values():
         assert (one.sender, one.causation_id, one.correlation_id) == ("ada", sent.id, "deal")
@@ -155,51 +166,45 @@ def test_message_names_the_message_that_caused_it(
     assert (received["said.thread"].priority, received["said.thread"].kind) == ("critical", "word")
 
 
-def test_correlation_id_defaults_to_the_first_message(
-    worker: WorkerProcess, client: Client, receive: Receive
-) -> None:
+@pytest.mark.usefixtures("thread_worker")
+def test_correlation_id_defaults_to_the_first_message(client: Client, receive: Receive) -> None:
     """So all messages that follow from it can be found."""
     sent = client.bus.publish("orders.new", 7)
 
-    assert worker.running
     assert {receive().correlation_id, receive().correlation_id} == {sent.id}
 
 
-def test_message_names_the_task_that_caused_it(
-    worker: WorkerProcess, client: Client, receive: Receive
-) -> None:
+@pytest.mark.usefixtures("thread_worker")
+def test_message_names_the_task_that_caused_it(client: Client, receive: Receive) -> None:
     """The trace comes from the headers of the task; an invalid one is ignored."""
     traced = client.tasks.enqueue("speaks", headers={"traceparent": TRACE})
     assert traced.result(timeout=60) == (first := receive()).id
     invalid = client.tasks.enqueue("speaks", headers={"traceparent": "mine"})
     assert invalid.result(timeout=60) == (second := receive()).id
 
-    assert worker.running
     assert (first.sender, first.causation_id, first.correlation_id) == ("ada", traced.id, traced.id)
     assert (first.trace, second.trace) == (TRACE, "")
 
 
-def test_task_sends_a_message_and_asks_an_agent(
-    worker: WorkerProcess, client: Client, tmp_path: Path
-) -> None:
+@pytest.mark.usefixtures("thread_worker")
+def test_task_sends_a_message_and_asks_an_agent(client: Client, tmp_path: Path) -> None:
     """Handlers need no client of their own."""
     client.tasks.enqueue("speaks_from_a_thread").result(timeout=60)
     ask = client.tasks.enqueue("asks", {"whom": "bob"})
     threaded = client.tasks.enqueue("asks_from_a_thread")
 
-    assert worker.running
     assert ask.result(timeout=60) == ["ada", ask.id, 21]
     assert threaded.result(timeout=60) == ["ada", threaded.id, 21]
     wait_until(lambda: lines(tmp_path, "bob") == ["ada from ada"], what="bob")
 
 
+@pytest.mark.usefixtures("thread_worker")
 def test_repeated_run_publishes_nothing_twice(
-    worker: WorkerProcess, client: Client, receive: Receive, subscription: Subscription
+    client: Client, receive: Receive, subscription: Subscription
 ) -> None:
     """Only messages that the first run did not reach are new."""
     client.tasks.enqueue("speaks_and_fails").result(timeout=60)
 
-    assert worker.running
     by_topic = sorted((receive() for _ in range(3)), key=lambda one: one.topic, reverse=True)
     assert [(one.topic, one.body) for one in by_topic] == [
         ("said.twice", 1),
@@ -209,7 +214,6 @@ def test_repeated_run_publishes_nothing_twice(
     assert subscription.receive(0) is None
 
 
-@pytest.mark.quick
 def test_killed_handler_publishes_nothing_twice(
     worker: WorkerProcess,
     client: Client,
@@ -233,17 +237,16 @@ def test_killed_handler_publishes_nothing_twice(
     assert subscription.receive(0) is None
 
 
-def test_messages_of_a_batch_name_their_task(
-    worker: WorkerProcess, client: Client, receive: Receive
-) -> None:
+@pytest.mark.usefixtures("thread_worker")
+def test_messages_of_a_batch_name_their_task(client: Client, receive: Receive) -> None:
     """Those of the context of the whole batch name no task."""
     tasks = [client.tasks.enqueue("many", {"numbers": number}).id for number in range(2)]
 
     received = [receive(), receive(), receive()]
-    while sum(one.body for one in received if one.topic == "said.all") < len(tasks):
+    # Each task is told of twice, on two topics, which have no common order.
+    while sum(one.body if one.topic == "said.all" else 1 for one in received) < 2 * len(tasks):
         received.append(receive())
 
-    assert worker.running
     each = {one.causation_id: one.body for one in received if one.topic == "said.each"}
     assert each == {tasks[0]: 0, tasks[1]: 1}
     assert {(one.sender, one.causation_id) for one in received if one.topic == "said.all"} == {
@@ -251,15 +254,13 @@ def test_messages_of_a_batch_name_their_task(
     }
 
 
-def test_message_names_the_event_that_caused_it(
-    worker: WorkerProcess, client: Client, receive: Receive
-) -> None:
+@pytest.mark.usefixtures("thread_worker")
+def test_message_names_the_event_that_caused_it(client: Client, receive: Receive) -> None:
     """An event is no ordinary message, but it has an id."""
     client.tasks.enqueue("asks", {"whom": "nobody"}, max_attempts=1)
 
     alarm = receive()
 
-    assert worker.running
     assert (alarm.topic, alarm.sender) == ("said.alarm", "ada")
     assert alarm.causation_id == alarm.correlation_id != ""
 
@@ -288,11 +289,9 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
 ]
 
 
-def test_invalid_messages_raise_errors_with_codes(
-    worker: WorkerProcess, client: Client, tmp_path: Path
-) -> None:
+@pytest.mark.usefixtures("thread_worker")
+def test_invalid_messages_raise_errors_with_codes(client: Client, tmp_path: Path) -> None:
     """So do messages to agents that the topology forbids. The worker goes on."""
-    assert worker.running
     client.bus.add_group(ConsumerGroup("@eve"))
     client.topology.set("star", ["ada", "bob", "eve"], hub="bob")
 

@@ -75,7 +75,6 @@ def test_no_task_is_lost_when_a_child_is_killed_under_load(
     assert (stats.ready, stats.running, stats.failed) == (0, 0, 0)
 
 
-@pytest.mark.quick
 def test_task_that_kills_its_workers_becomes_a_dead_letter(
     new_worker: NewWorker, client: Client
 ) -> None:
@@ -203,7 +202,6 @@ def test_worker_that_wakes_after_its_lease_is_refused(
     assert "lease-expired" in kinds
 
 
-@pytest.mark.quick
 def test_blocked_child_keeps_its_leases(
     new_worker: NewWorker, client: Client, tmp_path: Path
 ) -> None:

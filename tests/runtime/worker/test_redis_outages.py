@@ -122,7 +122,6 @@ def test_outage_longer_than_a_lease_cancels_tasks_but_loses_none(
     assert handle.get().crashes == 0, "no crash was counted"
 
 
-@pytest.mark.quick
 def test_worker_can_be_stopped_during_an_outage(server: Server, new_worker: NewWorker) -> None:
     """SIGTERM is obeyed without Redis."""
     worker = new_worker(server.url)

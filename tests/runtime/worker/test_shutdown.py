@@ -71,7 +71,6 @@ def test_second_sigterm_releases_running_tasks(
     assert (handle.get().state, handle.get().attempt, handle.get().crashes) == ("ready", 0, 0)
 
 
-@pytest.mark.quick
 def test_drain_timeout_releases_running_tasks(
     new_worker: NewWorker, client: Client, gate: Path
 ) -> None:

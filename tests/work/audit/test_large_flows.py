@@ -13,6 +13,8 @@ from tests.work.audit.planted_errors import found_errors, run_audit
 from tests.work.flow_client import FlowClient, step
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def flows(shard: ShardClient) -> FlowClient:

@@ -14,6 +14,8 @@ from tests.work.consistency.test_queue_model import QueueMachine, random_operati
 from tests.work.consistency.test_races import enqueue_in_batches
 from tests.work.shard_client import ShardClient, task_request
 
+pytestmark = pytest.mark.integration
+
 
 class AuditedMachine(QueueMachine):
     """Runs an audit after every step, which must find nothing."""

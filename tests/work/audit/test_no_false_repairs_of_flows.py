@@ -14,6 +14,8 @@ from tests.work.flow_client import STEP_TASK_NAMES, FlowClient, after, step
 from tests.work.shard_client import ShardClient
 from tests.work.wait_helpers import resolve, send_signal_page, suspend, wait
 
+pytestmark = pytest.mark.integration
+
 ONES = (("success", "fail"), ("success", "skip"), ("success", "continue"), ("always", "fail"))
 
 

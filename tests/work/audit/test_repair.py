@@ -35,6 +35,7 @@ def test_each_error_is_found_reported_and_repaired(shard: ShardClient, name: str
     # the fixture runs the audit of the tests as well
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_ERRORS)
 def test_a_dry_run_reports_and_changes_nothing(shard: ShardClient, name: str) -> None:
     """`coordq audit` without --repair is safe at any time."""

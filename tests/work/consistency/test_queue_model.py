@@ -32,6 +32,8 @@ from tests.servers import Server
 from tests.work.consistency.queue_model import QUEUES, ModelMachine, TaskModel
 from tests.work.shard_client import claim_request, error_body, task_request
 
+pytestmark = pytest.mark.integration
+
 CRASHES_MAX = 3
 AFTER = {"release": TaskState.READY, "suspend": TaskState.SUSPENDED}
 REFUNDED = {"snooze", "reroute", "rate-limited", "release", "suspend"}
@@ -392,6 +394,7 @@ def random_operations(queues: QueueMachine, dice: random.Random, steps: int) -> 
         queues.indexes_are_right()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_random_operations_agree_with_the_model(redis_url: str, seed: int) -> None:
     """Hypothesis prefers short sequences; these are long, and found more errors."""

@@ -21,6 +21,8 @@ from tests.forms import by_form
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, claim_request, task_request, task_requests
 
+pytestmark = pytest.mark.integration
+
 TASKS = by_form(short=3_000, long=10_000)
 PROCESSES = 4
 _SPAWN = multiprocessing.get_context("spawn")
@@ -84,6 +86,7 @@ def claim_all(shard: ShardClient, number: int) -> Report:
     return {"claims": [(each.id, each.fence) for each in taken]}
 
 
+@pytest.mark.quick
 @pytest.mark.has_long_form
 def test_thousands_of_tasks_are_each_claimed_once(shard: ShardClient, redis_url: str) -> None:
     """No fence is given out twice."""
@@ -182,6 +185,7 @@ def enqueue_unique(shard: ShardClient, number: int) -> Report:
     return {"created": [n for n, receipt in enumerate(receipts) if receipt.created], "by": number}
 
 
+@pytest.mark.quick
 def test_of_many_producers_with_one_key_one_succeeds(shard: ShardClient, redis_url: str) -> None:
     """Each key makes exactly one task."""
     reports = at_once(shard, redis_url, enqueue_unique)
@@ -196,6 +200,7 @@ def enqueue_into_a_full_queue(shard: ShardClient, number: int) -> Report:
     return {"accepted": sum(receipt.created for receipt in receipts), "by": number}
 
 
+@pytest.mark.quick
 def test_max_backlog_holds_against_many_producers(shard: ShardClient, redis_url: str) -> None:
     """Not one task is too many."""
     shard.set_queue_options(max_backlog=333)

@@ -20,6 +20,8 @@ from coordq.work.flow.plan import FlowPlan
 from tests.work.flow_client import FlowClient, after, plan, step
 from tests.work.shard_client import ShardClient, claim_request
 
+pytestmark = pytest.mark.integration
+
 ROUNDS = 25
 
 Part = Callable[[ShardClient], Any]

@@ -20,6 +20,8 @@ from tests.work.flow.flow_model import FlowModel
 from tests.work.flow_client import FlowClient, after, plan, step
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 FLAGS = ("good", "result.good and len(tags) > 1", 'not good or "x" in tags')
 Ends = dict[str, tuple[str, Any]]
 

@@ -27,6 +27,8 @@ from tests.work.limit_helpers import get_limit, pass_time
 from tests.work.limit_helpers import set_limit as allow
 from tests.work.shard_client import ShardClient
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("a", "b:k", "b")
 HOUR_MS = 3_600_000
 FATES = ("succeeded", "failed", "retry", "snooze", "release", "rate-limited", "crash", "reclaim")

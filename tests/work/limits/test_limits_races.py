@@ -19,6 +19,8 @@ from tests.work.consistency.test_races import Report, at_once
 from tests.work.limit_helpers import get_limit, set_limit
 from tests.work.shard_client import ShardClient, task_requests
 
+pytestmark = pytest.mark.integration
+
 ENDS = {"succeeded", "failed", "cancelled", "retrying", "snoozed", "released"}
 TASKS = 120
 

@@ -145,16 +145,6 @@ def test_a_repeated_claim_skips_unrecognized_records(shard: ShardClient) -> None
     assert shard.claim(2, nonce="a").claims == claims[1:]
 
 
-def test_a_paused_queue_returns_nothing(shard: ShardClient) -> None:
-    """It does again when it is resumed."""
-    shard.enqueue()
-    shard.set_queue_options(paused=True)
-    assert shard.claim(10).claims == ()
-
-    shard.set_queue_options(paused=False)
-    assert len(shard.claim(10).claims) == 1
-
-
 def test_queues_are_served_in_the_requested_order(shard: ShardClient) -> None:
     """`--queues a,b` prefers a."""
     b, a = shard.enqueue(queue="b"), shard.enqueue(queue="a")

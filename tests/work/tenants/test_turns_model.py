@@ -21,6 +21,8 @@ from coordq.work import tenants
 from tests.forms import by_form
 from tests.work.shard_client import ShardClient, task_requests
 
+pytestmark = pytest.mark.integration
+
 NAMES = ("a", "b", "c", "d", "Z")
 WEIGHTS = (0.001, 0.1, 0.3, 1.0, 1.5, 3.0, 7.0, 1000.0)
 names = st.sampled_from(NAMES)

@@ -17,6 +17,8 @@ from tests.work.consistency.test_races import (
 )
 from tests.work.shard_client import ShardClient, task_requests
 
+pytestmark = pytest.mark.integration
+
 TENANTS = 20
 EACH = 50
 

@@ -31,6 +31,8 @@ from tests.work.wait_helpers import (
     wait_result,
 )
 
+pytestmark = pytest.mark.integration
+
 ROUNDS = 20
 Action = Callable[[ShardClient], Any]
 AtOnce = Callable[..., list[Any]]
