@@ -35,6 +35,8 @@ class Shell:
     def __init__(self, url: str, folder: Path) -> None:
         self.folder = folder
         self.environment = {**os.environ, "COORDQ_URL": url, "COLUMNS": "100"}
+        self.stderr = ""
+        """The hints and errors of the last command."""
 
     def start(self, *args: str, stderr: int = subprocess.STDOUT) -> subprocess.Popen[str]:
         """Starts a command in the background."""
@@ -54,9 +56,9 @@ class Shell:
         fail, returns its error instead.
         """
         run = self._in_new_process if args[0] == "worker" else self._in_this_process
-        exit_code, stdout, stderr = run(args)
-        assert exit_code == code, stdout + stderr
-        return (stderr if code else stdout).strip()
+        exit_code, stdout, self.stderr = run(args)
+        assert exit_code == code, stdout + self.stderr
+        return (self.stderr if code else stdout).strip()
 
     def _in_new_process(self, args: tuple[str, ...]) -> tuple[int, str, str]:
         process = self.start(*args, stderr=subprocess.PIPE)

@@ -168,12 +168,12 @@ def test_unavailable_agents_are_skipped(client: Client, url: str) -> None:
 
 
 def test_the_command_line_sends_a_routed_message(shell: Shell, client: Client) -> None:
-    """`bus publish --route` prints the id, recipient and reasons. The text is the default body."""
+    """`bus publish --route` prints id and recipient, and the reasons on stderr."""
     with client.bus.subscribe("lost.found"):
         output = shell("bus", "publish", "--route", "sing", "--fallback", "lost.found")
 
     assert output.split()[1] == "lost.found"
-    assert "no agent is similar enough" in output
+    assert "no agent is similar enough" in shell.stderr
 
 
 def test_the_command_line_explains_tests_and_calibrates_routes(
