@@ -302,7 +302,7 @@ async def test_a_request_that_is_cancelled_twice_leaves_no_socket_open() -> None
             await http.request(one, "/version", None)
         request = asyncio.create_task(http.request(address, "/version", None))
         await asyncio.sleep(0)
-        while request.cancel():
+        while request.cancel():  # noqa: ASYNC110 - it is cancelled at each of its steps
             await asyncio.sleep(0)
         await http.close()
         del request, http
