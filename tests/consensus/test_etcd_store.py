@@ -26,7 +26,7 @@ from coordq.engine.consensus.etcd_endpoints import (
     EtcdEndpoints,
     RequestTimeout,
 )
-from coordq.engine.consensus.etcd_http import EtcdRequestFailed
+from coordq.engine.consensus.etcd_http import EtcdHTTP, EtcdRequestFailed
 from coordq.engine.consensus.etcd_store import PAGE_KEYS
 from coordq.engine.consensus.store_url import parse_store_url
 from tests.consensus.stores import (
@@ -293,6 +293,23 @@ async def test_both_sides_of_tls_are_verified(certificate: tuple[Path, Path]) ->
             async with opened(url) as store:
                 with pytest.raises(errors.StoreAccessDenied, match="ssl_ca_certs, ssl_certfile"):
                     await store.read("a", timeout_s=LONG_S)
+
+
+async def test_a_request_that_is_cancelled_twice_leaves_no_socket_open() -> None:
+    """After a failover a client has connections to several members, and two timeouts can expire."""
+    with one_member() as etcd:
+        http, address = EtcdHTTP(parse_store_url(etcd.url)), etcd.addresses[0]
+        for one in (address, address.replace("127.0.0.1", "localhost")):
+            await http.request(one, "/version", None)
+        request = asyncio.create_task(http.request(address, "/version", None))
+        await asyncio.sleep(0)
+        while request.cancel():  # noqa: ASYNC110 - it is cancelled at each of its steps
+            await asyncio.sleep(0)
+        await http.close()
+        del request, http
+        await asyncio.sleep(0)
+
+        gc.collect()  # an open socket would warn now
 
 
 @pytest.mark.parametrize(

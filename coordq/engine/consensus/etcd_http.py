@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
@@ -56,14 +57,16 @@ class EtcdHTTP:
     """Keeps connections to members. It uses no proxy, follows no redirect and has no timeout.
 
     Each request has a transport to itself, which is closed after any failure: the shared pool of
-    httpx can leak the connection of a cancelled request, and is slow with many watches.
+    httpx can leak the connection of a cancelled request, and is slow with many watches. A transport
+    serves one address only, so it holds one connection: httpx closes several one after the other,
+    and forgets the rest if it is cancelled meanwhile.
     """
 
     def __init__(self, url: StoreURL) -> None:
         self.token = ""
         self.scheme = "https" if url.tls else "http"
         self._tls = url.ssl_context() if url.tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._idle: list[httpx.AsyncHTTPTransport] = []
+        self._idle: defaultdict[str, list[httpx.AsyncHTTPTransport]] = defaultdict(list)
         self._closed = False
 
     async def request(
@@ -82,7 +85,8 @@ class EtcdHTTP:
         if self.token:
             headers["Authorization"] = self.token
         method, url = "GET" if body is None else "POST", f"{self.scheme}://{address}{path}"
-        transport = self._idle.pop() if self._idle else httpx.AsyncHTTPTransport(verify=self._tls)
+        idle = self._idle[address]
+        transport = idle.pop() if idle else httpx.AsyncHTTPTransport(verify=self._tls)
         reusable, sockets = False, []
 
         async def trace(event: str, facts: dict[str, Any]) -> None:
@@ -94,13 +98,13 @@ class EtcdHTTP:
             request.extensions["trace"] = trace
             response = await transport.handle_async_request(request)
             yield response
-            reusable = response.is_closed and len(self._idle) < IDLE_CONNECTIONS_MAX
+            reusable = response.is_closed and len(idle) < IDLE_CONNECTIONS_MAX
         except (httpx.HTTPError, OSError) as error:
             sent = not isinstance(error, httpx.ConnectError)
             raise EtcdRequestFailed(str(error) or "the connection broke", sent=sent) from None
         finally:
             if reusable and not self._closed:
-                self._idle.append(transport)
+                idle.append(transport)
             else:
                 # httpx leaves the socket of a cancelled TLS handshake open
                 for opened in (transport, *sockets):
@@ -109,8 +113,9 @@ class EtcdHTTP:
     async def close(self) -> None:
         """Closes the idle connections now, and the others when their requests end."""
         self._closed = True
-        while self._idle:
-            await self._idle.pop().aclose()
+        for idle in list(self._idle.values()):
+            while idle:
+                await idle.pop().aclose()
 
 
 def parse_reply(address: str, text: bytes | str, status: int) -> EtcdJSON:
