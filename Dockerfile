@@ -8,15 +8,13 @@ COPY pyproject.toml README.md LICENSE ./
 COPY coordq coordq
 COPY lua lua
 COPY workers workers
-RUN pip install ".[http]" && rm -rf build ./*.egg-info
+RUN pip install ".[etcd,http]" && rm -rf build ./*.egg-info
 
 # Agents run strangers' arguments: not as root.
 RUN useradd --system --uid 999 --create-home --home-dir /app coordq
 COPY --chown=coordq workers /app/workers
 USER coordq
 WORKDIR /app
-# A volume that is mounted here then belongs to this user.
-RUN mkdir -m 700 voter
 
 # The worker drains at SIGTERM, so it has to get it itself: no shell in between.
 ENTRYPOINT ["coordq"]

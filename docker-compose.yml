@@ -7,11 +7,11 @@
 # The worker runs the agents of ./workers. It drains for up to 45 s when it is stopped. Of the two
 # supervisors one leads; the other takes over when it is gone.
 #
-# To try a consensus store (in production each voter needs a machine of its own):
+# To try etcd as the consensus store (in production each member needs a machine of its own):
 #
-#   export COORDQ_CONSENSUS=quorum://voter-1,voter-2,voter-3 COORDQ_CONSENSUS_PASSWORD=...
+#   export COORDQ_CONSENSUS=etcd://etcd-1,etcd-2,etcd-3
 #   docker compose --profile consensus up --build --detach
-#   docker compose exec voter-1 coordq consensus init
+#   docker compose exec worker coordq consensus status
 
 services:
   redis:
@@ -55,7 +55,6 @@ services:
     environment:
       COORDQ_URL: redis://redis:6379/0
       COORDQ_CONSENSUS:
-      COORDQ_CONSENSUS_PASSWORD:
       COORDQ_WORKER_PROCESSES: "2"
       COORDQ_WORKER_DRAIN_TIMEOUT: "45"
       COORDQ_WORKER_HEALTH_PORT: "8070"
@@ -89,7 +88,6 @@ services:
     environment:
       COORDQ_URL: redis://redis:6379/0
       COORDQ_CONSENSUS:
-      COORDQ_CONSENSUS_PASSWORD:
       COORDQ_SUPERVISOR_HEALTH_PORT: "8071"
     depends_on:
       redis:
@@ -113,28 +111,41 @@ services:
         limits:
           memory: 128m
 
-  voter-1: &voter
-    build: .
+  etcd-1: &etcd
+    image: gcr.io/etcd-development/etcd:v3.5.30
     profiles: [consensus]
-    command: [consensus, up, --bind, "0.0.0.0:7379", --data-dir, /app/voter]
-    environment:
-      COORDQ_CONSENSUS:
-      COORDQ_CONSENSUS_PASSWORD:
-    volumes: ["voter-1:/app/voter"]
-    init: true
-    stop_grace_period: 15s
+    environment: &etcd-settings
+      ETCD_NAME: etcd-1
+      ETCD_ADVERTISE_CLIENT_URLS: http://etcd-1:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://etcd-1:2380
+      ETCD_INITIAL_CLUSTER: etcd-1=http://etcd-1:2380,etcd-2=http://etcd-2:2380,etcd-3=http://etcd-3:2380
+      ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379 # without a login; never publish it
+      ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
+      ETCD_DATA_DIR: /data
+      ETCD_AUTO_COMPACTION_RETENTION: 1h # or etcd keeps every old version until it is full
+    volumes: ["etcd-1:/data"]
     restart: unless-stopped
 
-  voter-2:
-    <<: *voter
-    volumes: ["voter-2:/app/voter"]
+  etcd-2:
+    <<: *etcd
+    environment:
+      <<: *etcd-settings
+      ETCD_NAME: etcd-2
+      ETCD_ADVERTISE_CLIENT_URLS: http://etcd-2:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://etcd-2:2380
+    volumes: ["etcd-2:/data"]
 
-  voter-3:
-    <<: *voter
-    volumes: ["voter-3:/app/voter"]
+  etcd-3:
+    <<: *etcd
+    environment:
+      <<: *etcd-settings
+      ETCD_NAME: etcd-3
+      ETCD_ADVERTISE_CLIENT_URLS: http://etcd-3:2379
+      ETCD_INITIAL_ADVERTISE_PEER_URLS: http://etcd-3:2380
+    volumes: ["etcd-3:/data"]
 
 volumes:
   redis-data:
-  voter-1:
-  voter-2:
-  voter-3:
+  etcd-1:
+  etcd-2:
+  etcd-3:

@@ -134,16 +134,11 @@ assert len(events) == 1
 """,
 }
 """A program for each extra that fails without it."""
-CONSENSUS_DEV: Final = """
-import coordq, subprocess
-dev = subprocess.Popen("coordq consensus dev --port 0".split(), stdout=subprocess.PIPE, text=True)
-try:
-    with coordq.connect_consensus(dev.stdout.readline().strip(), timeout=60) as store:
-        with store.lead("indexer"):
-            assert store.set("model", "v7").version == store.log("releases").append(["v7"]) == 1
-finally:
-    dev.terminate()
-assert dev.wait() == 0
+CONSENSUS: Final = """
+import coordq
+with coordq.connect() as client, client.consensus.lead("indexer"):
+    store = client.consensus
+    assert store.set("model", "v7").version == store.log("releases").append(["v7"]) == 1
 """
 """Needs no extra."""
 
@@ -196,7 +191,7 @@ class Installer:
         return {"cwd": home, "env": {"HOME": str(home), "PATH": str(home / "venv/bin")}}
 
     def check_readme(self, python: str) -> None:
-        """Run the README's first example with its commands, but for `pip install`; then voters."""
+        """Run the README's first example with its commands, but for `pip install`; then elect."""
         user = self._install(python)
         blocks = re.findall(r"```\w+\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
         (user["cwd"] / "greet.py").write_text(blocks[0])
@@ -204,7 +199,7 @@ class Installer:
         output = run(shutil.which("bash") or "bash", "-c", f"exec 2>&1\n{script}", **user)
         if "Hello, Ada!" not in output:
             raise CheckFailed(output)
-        run("python", "-c", CONSENSUS_DEV, **user)
+        run("python", "-c", CONSENSUS, **user)
 
     def check_extra(self, extra: str) -> None:
         """Install one extra alone, and use it."""

@@ -148,7 +148,7 @@ class SplitFleet:
         if options.gossip:
             processes.env["COORDQ_GOSSIP_KEY"] = new_key()
         if options.consensus:
-            url = start_voters(options.consensus, self.network, processes)
+            url = start_voters(self.network, processes)
             output.say("A", f"has the first voter of {url}")
         self._start_fleet(a, "a", 1, WORKERS_A)
         if options.consensus:
@@ -229,7 +229,7 @@ class SplitFleet:
 
     def history(self, times: partition_verdict.PartitionTimes) -> PartitionHistory:
         """Returns what the clients of store and gossip have done so far."""
-        return PartitionHistory(self._calls(), times, bool(self.options.consensus), self.members)
+        return PartitionHistory(self._calls(), times, self.options.consensus, self.members)
 
     def wait_for_clients(self, phase: str, times: partition_verdict.PartitionTimes) -> None:
         """Waits for what the clients must see in a phase; the verdict names what they did not."""
@@ -466,7 +466,7 @@ def main() -> int:
     parser.add_argument("--apart", type=float, default=8.0, help="seconds more that it is split")
     parser.add_argument("--after", type=float, default=5.0, help="seconds after the heal")
     parser.add_argument("--min-replicas", action="store_true", help="min-replicas-to-write 1")
-    parser.add_argument("--consensus", choices=("quorum", "etcd"), help="with such a store")
+    parser.add_argument("--consensus", action="store_true", help="with three members of etcd")
     parser.add_argument("--gossip", action="store_true", help="workers and supervisors gossip")
     parser.add_argument("--seed", type=int, default=1, help="of the producers")
     parser.add_argument("--logs", metavar="FOLDER", help="keep logs and journals there")
@@ -474,7 +474,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.consensus and options.min_replicas:
         parser.error("with --min-replicas A stops before the voters matter: give one of the two")
-    if options.consensus == "etcd" and find_etcd() is None:
+    if options.consensus and find_etcd() is None:
         print("skipped: there is no etcd on PATH; run scripts/install-etcd", file=sys.stderr)
         return SKIPPED
     code = enter(sys.argv)

@@ -38,7 +38,7 @@ class Register:
     """The ids of the latest KEPT_WRITE_IDS writes, joined, newest first."""
 
     def encode(self) -> bytes:
-        """Returns what a store keeps. It ends in a CRC-32, as the files of Redis have none."""
+        """Returns what a store keeps. It ends in a CRC-32, as append-only files have none."""
         header = _HEADER.pack(_MAGIC, self.version, self.value is not None)
         content = header + self.write_ids + (self.value or b"")
         return content + _checksum(content)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, Protocol
 
 from coordq.consensus.register import Register, RegisterWrite
-from coordq.errors import PayloadTooLarge
+from coordq.errors import OutcomeUnknown, PayloadTooLarge
 
 VALUE_BYTES_MAX: Final = 1024 * 1024
 
@@ -21,6 +21,13 @@ def check_value_size(key: str, write: RegisterWrite) -> None:
         )
 
 
+def outcome_unknown(key: str, why: str) -> OutcomeUnknown:
+    """Returns the error for a write that was sent and not confirmed."""
+    return OutcomeUnknown(
+        f"A write to {key!r} was not confirmed, and may take effect: read it back. {why}", key=key
+    )
+
+
 class WriteResult(NamedTuple):
     """The result of a compare-and-set."""
 
@@ -32,14 +39,14 @@ class WriteResult(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class VoterStatus:
-    """One server of a store."""
+    """One server of a store: a member of etcd, or the namespace's Redis."""
 
     address: str
-    """HOST:PORT, as clients reach it."""
+    """HOST:PORT, as clients reach it; of a Redis its URL."""
     id: str
-    state: Literal["voting", "catching-up", "unreachable", "wrong-identity", "unsafe"]
+    state: Literal["voting", "catching-up", "unreachable", "wrong-identity"]
     version: str = ""
-    """Of the server; empty if it does not answer."""
+    """Of etcd; empty if it does not answer."""
     is_leader: bool = False
     """Only etcd has a leader."""
     round_trip_ms: float | None = None
@@ -51,7 +58,7 @@ class VoterStatus:
 class ConsensusStatus:
     """The servers of a store, as this client reaches them."""
 
-    kind: Literal["etcd", "quorum"]
+    kind: Literal["etcd", "redis"]
     url: str
     """The address of the store with its present voters, without a password."""
     voters: tuple[VoterStatus, ...]
@@ -75,9 +82,7 @@ class ConsensusStoreProtocol(Protocol):
         """Applies a write.
 
         Raises NoMajority only if this call certainly had no effect, else OutcomeUnknown. Then the
-        write may still take effect later; sending it again never applies it twice. Send it
-        through the same store object: after KEPT_WRITE_IDS later writes, only that one knows
-        that it may be no conflict.
+        write may still take effect later; it never does so twice.
         """
 
     async def wait_for_change(self, key: str, version: int, *, timeout_s: float) -> Register | None:
@@ -92,14 +97,10 @@ class ConsensusStoreProtocol(Protocol):
     async def status(self, *, timeout_s: float) -> ConsensusStatus:
         """Asks each voter how it is; also works without a majority."""
 
-    async def add_voter(self, address: str, *, timeout_s: float) -> None:
-        """Adds a voter, which catches up before it votes. Safe to repeat."""
-
-    async def replace_voter(self, old: str, new: str, *, timeout_s: float) -> None:
-        """Replaces a voter by one that catches up before it votes. Safe to repeat."""
-
-    async def remove_voters(self, addresses: Sequence[str], *, timeout_s: float) -> None:
-        """Removes voters by a decision of the present majority. Safe to repeat."""
+    async def change_voters(
+        self, *, add: str | None = None, remove: Sequence[str] = (), timeout_s: float
+    ) -> None:
+        """Adds a voter, which catches up before it votes, and removes others. Safe to repeat."""
 
     async def close(self) -> None:
         """Disconnects."""

@@ -288,6 +288,16 @@ def store_binding(root: str) -> str:
     return f"{root}store-binding"
 
 
+def register(root: str, name: str) -> str:
+    """A register of `client.consensus` without etcd: HASH, version and data; shard 0 only."""
+    return f"{root}register:{name}"
+
+
+def registers(root: str) -> str:
+    """The names of all these registers: ZSET, in the order of their bytes; shard 0 only."""
+    return f"{root}registers"
+
+
 def agent_overrides(root: str) -> str:
     """A copy of the operators' overrides that a consensus store keeps: HASH; shard 0 only."""
     return f"{root}agent-overrides"

@@ -15,8 +15,7 @@ The first matching row decides:
     large                 31-211  crash      strong       hybrid: 5 voters, and gossip
     very-large            212-    crash      strong       hierarchical: groups, and a top group
 
-`raft` stands for both consensus stores: etcd, and coordq's voters, which give the same guarantee by
-CASPaxos. A voter is a server; agents are its clients.
+`raft` stands for etcd. A voter is a server; agents are its clients.
 
 The limits are rules of thumb. Beyond 7 voters each decision waits for more disks, and tolerating
 more faults is not worth it. Beyond 30 agents gossip relieves the voters of notifying each one.
@@ -255,10 +254,7 @@ def _raft(needs: ConsensusRequirements) -> ConsensusAdvice:
         reasons=(
             "agents may crash but do not lie, and all see one order of decisions",
             f"a majority of {sizes['voters']} voters decides; {sizes['tolerates']} may stop",
-            (
-                "voters are small servers, 3 to 7 whatever the size of the fleet: etcd (Raft), or "
-                "coordq's own (CASPaxos)"
-            ),
+            "the voters are the members of etcd, 3 to 7 whatever the size of the fleet",
         ),
         limitations=(_CRASHES_ONLY, _PARTITIONED, _TASKS_STAY),
         setup=consensus_setup.store(sizes["voters"]) + consensus_setup.fleet(),

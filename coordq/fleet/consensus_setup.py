@@ -11,34 +11,26 @@ def queue_only() -> Lines:
 
 
 def store(voters: int) -> Lines:
-    """A consensus store of so many voters."""
-    hosts = _hosts("voter", voters)
+    """An etcd cluster of so many members."""
     return (
-        "# once; give all machines the same two values:",
-        "export COORDQ_CONSENSUS_PASSWORD=$(openssl rand -hex 16)",
-        f"export COORDQ_CONSENSUS=quorum://{hosts}",
-        f"# on each of voter-1 to voter-{voters}:",
-        "coordq consensus up --bind 0.0.0.0:7379",
-        "# once:",
-        "coordq consensus init",
+        f"# run etcd on each of etcd-1 to etcd-{voters}, with --auto-compaction-retention=1h",
+        "# on all machines with coordq:",
+        "pip install 'coordq[etcd]'",
+        f"export COORDQ_CONSENSUS=etcd://{_hosts('etcd', voters)}",
         "coordq consensus status",
-        "# instead of all that, if you run etcd (recommended in production):",
-        "#   pip install 'coordq[etcd]'",
-        f"#   export COORDQ_CONSENSUS=etcd://{_hosts('etcd', voters)}",
     )
 
 
 def groups(voters: int) -> Lines:
     """Groups below the top group of a store."""
-    own = f"--consensus quorum://{_hosts('eu', voters)}"
+    own = f"--consensus etcd://{_hosts('eu', voters)}"
     return (
         "# a group on the voters of the top group needs no set-up:",
         "coordq consensus set plan v1 --group us",
-        f"# a group with its own voters, after `coordq consensus up` on eu-1 to eu-{voters}:",
-        f"coordq consensus init {own}",
+        f"# a group with its own voters, an etcd cluster on eu-1 to eu-{voters}:",
         f"coordq consensus set plan v1 --group eu {own}",
         "# what concerns all goes to the top group:",
-        "coordq consensus log append plans eu-v1",
+        "coordq consensus set plans/eu v1",
     )
 
 

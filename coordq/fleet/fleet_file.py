@@ -2,7 +2,7 @@
 
     name = "shop"                      # by default this machine's name
     url = "redis://10.0.0.5:6379"      # by default COORDQ_URL
-    consensus = "quorum://a,b,c"       # by default COORDQ_CONSENSUS, or lease mode
+    consensus = "etcd://a,b,c"         # by default COORDQ_CONSENSUS, or lease mode
 
     [groups.mail]
     targets = ["./workers"]

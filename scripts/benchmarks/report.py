@@ -61,8 +61,7 @@ GOALS: Mapping[str, tuple[str, float]] = {
     "listeners: idle worker, Redis commands /s": ("<=", 5),
     "listeners: idle worker, % of a core": ("<=", 1),
     **{
-        f"elections, {store}, {figure}": ("<=", goal)
-        for store in ("quorum", "etcd")
+        f"elections, etcd, {figure}": ("<=", goal)
         for figure, goal in {
             "healthy: lease end to next epoch, p50, ms": 150,
             "healthy: lease end to next epoch, max, ms": 500,
@@ -71,11 +70,9 @@ GOALS: Mapping[str, tuple[str, float]] = {
             "overlapping epochs": 0,
         }.items()
     },
-    "consensus, quorum: single commit, p50, ms": ("<=", 5),
-    "consensus, quorum: log entries /s": (">=", 5_000),
-    "consensus, quorum: lost writes": ("<=", 0),
+    "consensus, etcd: single commit, p50, ms": ("<=", 5),
+    "consensus, etcd: log entries /s": (">=", 5_000),
     "consensus, etcd: lost writes": ("<=", 0),
-    "consensus: longest pause, quorum : etcd": ("<=", 1),
     "1,000 agents, task: done by": (">=", 1000),
     "1,000 agents, ping: answered by": (">=", 1000),
     "1,000 agents, broadcast: heard once by": (">=", 1000),

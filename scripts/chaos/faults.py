@@ -267,8 +267,9 @@ def _fail_voters(system: SystemUnderTest, fault: Fault) -> tuple[str, Undo]:
     }
     action, _, which = fault.kind.partition("-")
     begin, end = actions[action]
-    count = voters.size // 2 + 1 if which == "majority" else 1
-    chosen = [(fault.number + offset) % voters.size for offset in range(count)]
+    size = len(voters.addresses)
+    count = size // 2 + 1 if which == "majority" else 1
+    chosen = [(fault.number + offset) % size for offset in range(count)]
     for index in chosen:
         begin(index)
 

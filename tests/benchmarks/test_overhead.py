@@ -27,7 +27,7 @@ def test_each_strategy_is_measured(
     benchmark_server: BenchmarkServer, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """It has a share of time and a CPU cost, and what is gossiped arrives."""
-    if name == "etcd":
+    if name in {"etcd", "hybrid", "hierarchical"}:
         require_etcd()
     if name == "verdicts" and benchmark_server.version.startswith("6."):
         pytest.skip("judges need Redis 7")

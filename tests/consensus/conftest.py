@@ -1,53 +1,62 @@
-"""Fixtures for both consensus stores. A test that takes one of them runs once for each.
+"""Fixtures for both consensus stores. A test that takes `store_url` or `consensus` runs on each.
 
-To run on one only: `@pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)`.
+To run on one only: `@pytest.mark.parametrize("store_kind", ["redis"], indirect=True)`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import cache
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coordq
-from tests.consensus.stores import require_etcd, start_cluster
+from tests.consensus.stores import start_cluster
+from tests.servers import Server
 
 
-@pytest.fixture(params=["quorum", "etcd"])
+@pytest.fixture(params=["redis", "etcd"])
 def store_kind(request: pytest.FixtureRequest) -> str:
-    """The scheme of each store."""
-    if request.param == "etcd":
-        require_etcd()
+    """The kind of each store."""
     return str(request.param)
 
 
 @pytest.fixture(scope="session")
-def shared_store_url() -> Iterator[Callable[[str], str]]:
-    """Gives the URL of the shared store of a kind, and starts it on first use."""
+def persistent_url(server_binary: Path) -> Iterator[str]:
+    """A shared Redis that can be a consensus store."""
+    with Server(server_binary, appendonly="yes") as server:
+        yield server.url
+
+
+@pytest.fixture(scope="session")
+def etcd_url() -> Iterator[str]:
+    """A healthy etcd of three members that tests share. Use `namespace` to be alone on it."""
+    with start_cluster() as cluster:
+        yield cluster.url
+
+
+@pytest.fixture
+def store_url(
+    store_kind: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> str | None:
+    """What to give as `consensus=`: the shared etcd, or None for the Redis in COORDQ_URL."""
+    if store_kind == "etcd":
+        return str(request.getfixturevalue("etcd_url"))
+    monkeypatch.setenv("COORDQ_URL", request.getfixturevalue("persistent_url"))
+    return None
+
+
+@pytest.fixture
+def new_cluster() -> Iterator[Callable[..., Any]]:
+    """Starts an etcd of your own: `new_cluster(5, proxied=True)`. It ends with the test."""
     with ExitStack() as clusters:
-        yield cache(lambda kind: clusters.enter_context(start_cluster(kind)).url)
+        yield lambda size=3, **options: clusters.enter_context(start_cluster(size, **options))
 
 
 @pytest.fixture
-def store_url(store_kind: str, shared_store_url: Callable[[str], str]) -> str:
-    """A healthy store of three voters that tests share. Use `namespace` to be alone on it."""
-    return shared_store_url(store_kind)
-
-
-@pytest.fixture
-def new_cluster(store_kind: str) -> Iterator[Callable[..., Any]]:
-    """Starts voters of your own: `new_cluster(5, proxied=True)`. They end with the test."""
-    with ExitStack() as clusters:
-        yield lambda size=3, **options: clusters.enter_context(
-            start_cluster(store_kind, size, **options)
-        )
-
-
-@pytest.fixture
-def consensus(store_url: str, namespace: str) -> Iterator[coordq.ConsensusGroup]:
+def consensus(store_url: str | None, namespace: str) -> Iterator[coordq.ConsensusGroup]:
     """What `client.consensus` is, on each shared store."""
     with coordq.connect_consensus(store_url, namespace=namespace, timeout=60) as api:
         yield api

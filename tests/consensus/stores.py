@@ -1,4 +1,4 @@
-"""Starts the servers of either store for a test, and connects to them."""
+"""Starts etcd for a test, and connects to either store."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from benchmarks.coordination.etcd_cluster import EtcdCluster, find_etcd
-from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq.consensus.register import WRITE_ID_BYTES, RegisterWrite
 from coordq.consensus.store import ConsensusStoreProtocol, WriteResult
 from coordq.engine.consensus.open_store import open_store
+from coordq.engine.consensus.redis_store import RedisStore
+from coordq.engine.redis_url import parse
 from tests.waiting import wait_until_async
 
 LONG_S = 60.0
@@ -29,18 +30,16 @@ def require_etcd() -> None:
         end("no etcd on PATH or in .venv; scripts/install-etcd installs Debian's")
 
 
-def start_cluster(kind: str, size: int = 3, **options: Any) -> Any:
-    """Returns a VoterCluster or an EtcdCluster, for a `with` block."""
-    if kind == "quorum":
-        return VoterCluster(size, **options)
+def start_cluster(size: int = 3, **options: Any) -> EtcdCluster:
+    """Returns an etcd for a `with` block."""
     require_etcd()
     return EtcdCluster(size, **{"election_ms": 500, **options})
 
 
 @asynccontextmanager
-async def opened(url: str) -> AsyncIterator[ConsensusStoreProtocol]:
-    """A client of a store."""
-    store = open_store(url)
+async def opened(url: str | None) -> AsyncIterator[ConsensusStoreProtocol]:
+    """A client of the etcd or the Redis at a URL; None stands for COORDQ_URL."""
+    store = open_store(url) if url and url.startswith("etcd") else RedisStore(parse(url))
     try:
         yield store
     finally:

@@ -25,15 +25,12 @@ from tests.servers import Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
-one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
+one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 
 BAD_INPUTS = [
-    ("c.get('k')", "no-consensus-store", "coordq consensus dev"),
-    ("c.lead('job').__enter__()", "no-consensus-store", "COORDQ_CONSENSUS"),
-    ("c.log('l').append([1])", "no-consensus-store", "connect(consensus="),
-    ("coordq.connect(consensus='redis://a')", "invalid-url", "quorum://"),
+    ("coordq.connect(consensus='redis://a')", "invalid-url", "etcd://"),
     ("coordq.connect_async(consensus=5)", "invalid-url", "not int"),
-    ("c.group('eu', consensus='')", "invalid-url", "quorum://"),
+    ("c.group('eu', consensus='')", "invalid-url", "etcd://"),
     ("coordq.connect_consensus(namespace='a/b')", "invalid-name", "namespace name 'a/b'"),
     ("c.with_timeout(0)", "invalid-time", "more than 0 seconds"),
     ("c.group('a/b')", "invalid-name", "group name 'a/b'"),
@@ -63,25 +60,25 @@ BAD_INPUTS = [
 
 @pytest.mark.parametrize(("call", "code", "message"), BAD_INPUTS)
 def test_bad_input_is_refused_before_a_request(call: str, code: str, message: str) -> None:
-    """No voter runs here."""
+    """No store runs here."""
     with coordq.connect_consensus() as c:
-        away = c.group("g", consensus="quorum://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3")
+        away = c.group("g", consensus="etcd://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3")
         with pytest.raises(CoordqError, match=re.escape(message)) as raised:
             eval(call, {"coordq": coordq, "c": c, "away": away})  # noqa: S307 - from the table
 
     assert raised.value.code == code
 
 
-def test_it_works_while_the_redis_of_the_queue_is_down(
+def test_etcd_works_while_the_redis_of_the_queue_is_down(
     new_server: Callable[..., Server],
-    store_url: str,
+    etcd_url: str,
     namespace: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That is when it is needed most. Both ways to open it find the same namespace."""
     server = new_server()
     monkeypatch.setenv("COORDQ_URL", f"{server.url}?ns={namespace}")
-    monkeypatch.setenv("COORDQ_CONSENSUS", store_url)
+    monkeypatch.setenv("COORDQ_CONSENSUS", etcd_url)
     with coordq.connect() as client:
         server.kill9()
         with client.consensus.lead("job") as term, coordq.connect_consensus() as alone:
@@ -92,12 +89,12 @@ def test_it_works_while_the_redis_of_the_queue_is_down(
 
 @one_store
 def test_event_loops_may_share_the_async_client(
-    redis_url: str, store_url: str, namespace: str
+    persistent_url: str, store_url: str | None, namespace: str
 ) -> None:
     """Each gets connections of its own."""
 
     async def connect() -> coordq.AsyncClient:
-        return await coordq.connect_async(redis_url, namespace=namespace, consensus=store_url)
+        return await coordq.connect_async(persistent_url, namespace=namespace, consensus=store_url)
 
     async def use() -> list[int]:
         async with client.consensus.lead("job", lease=3600, timeout=60):
@@ -112,7 +109,7 @@ def test_event_loops_may_share_the_async_client(
 
 
 def test_close_resigns_wakes_waiters_and_ends_the_thread(
-    consensus: ConsensusGroup, store_url: str, namespace: str
+    consensus: ConsensusGroup, store_url: str | None, namespace: str
 ) -> None:
     """Nothing of a closed client goes on, and nobody hangs on it."""
     before = set(threading.enumerate())
@@ -132,7 +129,7 @@ def test_close_resigns_wakes_waiters_and_ends_the_thread(
 
 
 @one_store
-def test_a_forgotten_client_leaves_no_thread(store_url: str) -> None:
+def test_a_forgotten_client_leaves_no_thread(store_url: str | None) -> None:
     """Programs connect for each request, and do not always close."""
     before = set(threading.enumerate())
     coordq.connect_consensus(store_url).get("k")
@@ -143,7 +140,7 @@ def test_a_forgotten_client_leaves_no_thread(store_url: str) -> None:
 
 FORK_AND_INTERRUPT = """
 import os, signal, sys, coordq
-with coordq.connect_consensus(sys.argv[1], namespace=sys.argv[2]) as consensus:
+with coordq.connect_consensus(sys.argv[1] or None, namespace=sys.argv[2]) as consensus:
     with consensus.lead("job", lease=3600) as term:
         if os.fork() == 0:
             consensus.set("child-leads", term.is_valid)
@@ -162,10 +159,10 @@ with coordq.connect_consensus(sys.argv[1], namespace=sys.argv[2]) as consensus:
 """
 
 
-def test_neither_a_fork_nor_ctrl_c_disturbs_a_term(store_url: str, namespace: str) -> None:
+def test_neither_a_fork_nor_ctrl_c_disturbs_a_term(store_url: str | None, namespace: str) -> None:
     """The child can use the client, does not lead, and does not resign for its parent."""
     python = [sys.executable, "-Wignore::DeprecationWarning"]  # about a fork beside a thread
-    command = [*python, "-c", FORK_AND_INTERRUPT, store_url, namespace]
+    command = [*python, "-c", FORK_AND_INTERRUPT, store_url or "", namespace]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
     assert done.stderr == ""
@@ -190,20 +187,20 @@ def isolated(ctx: Context):
 """
 
 
-@one_store
 def test_handlers_get_the_store_of_their_worker(
-    redis_url: str, store_url: str, namespace: str, tmp_path: Path
+    persistent_url: str, store_url: str | None, namespace: str, tmp_path: Path
 ) -> None:
     """Wherever they run."""
+    store = {"COORDQ_CONSENSUS": store_url} if store_url else {}
     (tmp_path / "tasks.py").write_text(HANDLERS)
-    url, names = f"{redis_url}?ns={namespace}", ["in_thread", "isolated", "on_loop"]
+    url, names = f"{persistent_url}?ns={namespace}", ["in_thread", "isolated", "on_loop"]
     with coordq.connect(url, consensus=store_url) as client:
         for name in names:
             client.tasks.enqueue(name)
         subprocess.run(
             [sys.executable, "-m", "coordq", "worker", "tasks.py", "--burst", "--processes", "1"],
             cwd=tmp_path,
-            env=settings.environment(COORDQ_URL=url, COORDQ_CONSENSUS=store_url),
+            env=settings.environment(COORDQ_URL=url, **store),
             timeout=120,
             check=True,
         )
@@ -211,9 +208,8 @@ def test_handlers_get_the_store_of_their_worker(
         assert [entry.key for entry in client.consensus.list()] == names
 
 
-@one_store
 def test_a_worker_in_a_test_gets_the_store_of_its_client(
-    redis_url: str, store_url: str, namespace: str
+    persistent_url: str, store_url: str | None, namespace: str
 ) -> None:
     """It needs no environment variable."""
     agent = coordq.Agent("a")
@@ -222,7 +218,7 @@ def test_a_worker_in_a_test_gets_the_store_of_its_client(
     async def write(ctx: coordq.Context) -> None:
         await ctx.client.consensus.set("k", 1)
 
-    with coordq.connect(redis_url, namespace=namespace, consensus=store_url) as client:
+    with coordq.connect(persistent_url, namespace=namespace, consensus=store_url) as client:
         client.tasks.enqueue("write")
         run_burst(client, agent)
 
@@ -230,11 +226,13 @@ def test_a_worker_in_a_test_gets_the_store_of_its_client(
 
 
 @one_store
-def test_the_examples_of_the_guide_run(redis_url: str, store_url: str, namespace: str) -> None:
+def test_the_examples_of_the_guide_run(
+    persistent_url: str, store_url: str | None, namespace: str
+) -> None:
     """In their order, as a reader would paste them."""
     guide = (Path(coordq.__file__).parent / "consensus" / "README.md").read_text()
     code = "\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL))
-    with coordq.connect(redis_url, namespace=namespace, consensus=store_url) as client:
+    with coordq.connect(persistent_url, namespace=namespace, consensus=store_url) as client:
         exec(code, {"client": client})  # noqa: S102 - our own page
 
         assert client.consensus.log("plans").last_index() == 1

@@ -31,7 +31,7 @@ from tests.consensus.unreliable_link import two_links
 from tests.waiting import wait_until, wait_until_async
 
 pytestmark = pytest.mark.live
-one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
+one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 
 
 def overlaps(bug: str, seed: int) -> bool:
@@ -105,7 +105,7 @@ def test_a_candidate_waits_for_the_lease_of_the_holder(consensus: ConsensusGroup
 
 
 async def test_a_leader_without_replies_ends_before_the_next_begins(
-    store_url: str, namespace: str
+    store_url: str | None, namespace: str
 ) -> None:
     """Its last renewal is committed, but unconfirmed. Its late resignation harms nobody."""
     async with two_links(store_url, namespace) as (a, b):
@@ -124,7 +124,9 @@ async def test_a_leader_without_replies_ends_before_the_next_begins(
         await bob.resign()
 
 
-async def test_a_lease_counts_from_before_the_request(store_url: str, namespace: str) -> None:
+async def test_a_lease_counts_from_before_the_request(
+    store_url: str | None, namespace: str
+) -> None:
     """Others start to wait when the write is committed, however late the reply is."""
     async with two_links(store_url, namespace) as (a, _):
         ann = Election(a.scope, "job", holder="ann", lease_s=3600)
@@ -140,7 +142,7 @@ async def test_a_lease_counts_from_before_the_request(store_url: str, namespace:
 
 
 async def test_a_candidate_back_from_a_cut_does_not_unseat_the_leader(
-    store_url: str, namespace: str
+    store_url: str | None, namespace: str
 ) -> None:
     """Raft needs pre-vote for this. Here its takeover names an old version, and so fails."""
     async with two_links(store_url, namespace) as (a, b):
@@ -159,7 +161,7 @@ async def test_a_candidate_back_from_a_cut_does_not_unseat_the_leader(
 
 
 async def test_a_candidate_asks_again_when_a_renewal_is_overdue(
-    store_url: str, namespace: str
+    store_url: str | None, namespace: str
 ) -> None:
     """A leader that dies within a renewal announces nothing; the wait starts when it is seen."""
     async with two_links(store_url, namespace) as (a, b):
@@ -172,7 +174,7 @@ async def test_a_candidate_asks_again_when_a_renewal_is_overdue(
         await asyncio.wait([campaign])
 
 
-async def test_an_unconfirmed_win_is_recognized(store_url: str, namespace: str) -> None:
+async def test_an_unconfirmed_win_is_recognized(store_url: str | None, namespace: str) -> None:
     """The candidate does not wait an hour for itself; nor when it needs a higher epoch."""
     async with two_links(store_url, namespace) as (a, _):
         ann = Election(a.scope, "job", holder="ann", lease_s=3600)
@@ -184,7 +186,9 @@ async def test_an_unconfirmed_win_is_recognized(store_url: str, namespace: str) 
         await ann.resign()
 
 
-async def test_a_cancelled_campaign_gives_back_what_it_won(store_url: str, namespace: str) -> None:
+async def test_a_cancelled_campaign_gives_back_what_it_won(
+    store_url: str | None, namespace: str
+) -> None:
     """Otherwise the others would wait a lease for a leader that never knew of its term."""
     async with two_links(store_url, namespace) as (a, _):
         ann = Election(a.scope, "job", holder="ann", lease_s=3600)
@@ -200,7 +204,7 @@ async def test_a_cancelled_campaign_gives_back_what_it_won(store_url: str, names
 
 LEADER = """
 import sys, coordq
-with coordq.connect_consensus(sys.argv[1], namespace=sys.argv[2]) as consensus:
+with coordq.connect_consensus(sys.argv[1] or None, namespace=sys.argv[2]) as consensus:
     with consensus.lead("job", lease=0.5) as term:
         print(term.epoch, flush=True)
         input()
@@ -210,10 +214,10 @@ with coordq.connect_consensus(sys.argv[1], namespace=sys.argv[2]) as consensus:
 
 @one_store
 def test_a_frozen_leader_is_replaced_and_knows_it(
-    consensus: ConsensusGroup, store_url: str, namespace: str
+    consensus: ConsensusGroup, store_url: str | None, namespace: str
 ) -> None:
     """Its first look after the freeze says so. What a client saw in earlier calls counts."""
-    command = [sys.executable, "-c", LEADER, store_url, namespace]
+    command = [sys.executable, "-c", LEADER, store_url or "", namespace]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as old:
         try:
             assert old.stdout
@@ -229,9 +233,9 @@ def test_a_frozen_leader_is_replaced_and_knows_it(
             old.kill()
 
 
-@pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
+@pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 async def test_a_candidate_that_is_always_confirmed_too_late_gives_way(
-    store_url: str, namespace: str
+    store_url: str | None, namespace: str
 ) -> None:
     """Its repeated wins would look like renewals to the others, so that nobody ever leads."""
     async with two_links(store_url, namespace) as (slow, _):

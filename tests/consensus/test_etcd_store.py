@@ -45,7 +45,7 @@ pytestmark = [pytest.mark.live, pytest.mark.chaos]
 
 
 def one_member(*words: str, **options: Any) -> Any:
-    return start_cluster("etcd", 1, election_ms=100, words=words, **options)
+    return start_cluster(1, election_ms=100, words=words, **options)
 
 
 @pytest.fixture(scope="module")
@@ -328,7 +328,7 @@ async def test_a_bad_replacement_changes_nothing(
     """A typing error must not leave a learner behind."""
     async with opened(etcd.url) as store:
         with pytest.raises(errors.CoordqError, match=message) as caught:
-            await store.replace_voter(old, new, timeout_s=LONG_S)
+            await store.change_voters(add=new, remove=[old], timeout_s=LONG_S)
 
     assert caught.value.code == code
     assert len(etcd.call(0, "cluster/member/list", {})["members"]) == 1
@@ -336,7 +336,7 @@ async def test_a_bad_replacement_changes_nothing(
 
 async def start_command(store: ConsensusStoreProtocol, new: str) -> Any:
     with pytest.raises(errors.CoordqError) as caught:
-        await store.add_voter(new, timeout_s=SHORT_S)
+        await store.change_voters(add=new, timeout_s=SHORT_S)
     return caught.value.facts.get("start_command")
 
 
@@ -353,7 +353,7 @@ async def test_a_new_member_votes_only_after_it_has_caught_up(tmp_path: Path) ->
 
             words = [str(find_etcd()), *shlex.split(command)[1:], f"--data-dir={tmp_path}/data"]
             stack.callback(process_tree.end, process_tree.spawn(words, output=tmp_path / "log"))
-            await store.add_voter(new, timeout_s=LONG_S)
+            await store.change_voters(add=new, timeout_s=LONG_S)
 
             assert (await wait_for_voters(store, [*etcd.addresses, address])).quorum == 2
             etcd.proxies[0].cut()
@@ -380,28 +380,28 @@ def return_raises_term(etcd: EtcdCluster) -> bool:
 
 def test_a_member_that_returns_from_a_cut_unseats_no_leader() -> None:
     """The term stays. A stall of the machine can cause an election too, hence the repetition."""
-    with start_cluster("etcd", proxied=True) as etcd:
+    with start_cluster(proxied=True) as etcd:
         assert not all(return_raises_term(etcd) for _ in range(5))
 
 
 def test_without_pre_vote_it_does() -> None:
     """So the test above can fail, and the guide has a reason to ask for --pre-vote."""
-    with start_cluster("etcd", proxied=True, words=["--pre-vote=false"]) as etcd:
+    with start_cluster(proxied=True, words=["--pre-vote=false"]) as etcd:
         assert return_raises_term(etcd)
 
 
 @pytest.mark.skipif(not FULL, reason="needs FULL_SUITES=1")
 async def test_only_root_replaces_a_member_and_may_ask_a_follower() -> None:
     """Some versions of etcd drop the login when a follower passes a promotion on."""
-    with start_cluster("etcd", words=["--bcrypt-cost=4"]) as etcd:
+    with start_cluster(words=["--bcrypt-cost=4"]) as etcd:
         follower = etcd.addresses[(etcd.leader() + 1) % 3]
         enable_login(etcd)
         new = etcd.start_spare()
         async with opened(f"etcd://ann:secret@{follower}") as store:
             with pytest.raises(errors.StoreAccessDenied, match="role root"):
-                await store.replace_voter(follower, new, timeout_s=LONG_S)
+                await store.change_voters(add=new, remove=[follower], timeout_s=LONG_S)
         async with opened(f"etcd://root:secret@{follower}") as store:
-            await store.replace_voter(follower, new, timeout_s=LONG_S)
+            await store.change_voters(add=new, remove=[follower], timeout_s=LONG_S)
 
             await wait_for_voters(store, [one for one in etcd.addresses if one != follower])
 
@@ -413,7 +413,7 @@ async def test_a_watch_leaves_a_member_that_is_cut_off(
 ) -> None:
     """It does so before its next renewal, whether or not the member still answers."""
     monkeypatch.setattr("coordq.engine.consensus.etcd_store.WATCH_S", 2 * LONG_S)
-    with start_cluster("etcd", proxied=True) as etcd:
+    with start_cluster(proxied=True) as etcd:
         async with opened(etcd.url) as store, opened(etcd.url) as writer:
             for proxy in etcd.proxies:
                 proxy.requests = []

@@ -13,12 +13,15 @@ from pathlib import Path
 
 import pytest
 
+from tests.consensus.stores import require_etcd
+
 pytestmark = pytest.mark.live
 PROGRAMS = Path(__file__).parents[1] / "tutorial" / "programs"
 
 
 def run(name: str, **environment: str) -> list[str]:
     """Runs a program, and returns the lines that it printed, without the titles."""
+    require_etcd()
     with subprocess.Popen(
         [sys.executable, str(PROGRAMS / name)],
         env={**os.environ, **environment},

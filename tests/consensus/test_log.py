@@ -28,7 +28,7 @@ from coordq.errors import (
 from tests.consensus.unreliable_link import two_links
 
 pytestmark = pytest.mark.live
-one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
+one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 
 
 def test_the_search_finds_any_slot_from_any_start() -> None:
@@ -53,7 +53,7 @@ def search(start: int, wanted: int) -> tuple[int, int]:
 
 
 def test_racing_clients_get_whole_batches_in_one_order(
-    consensus: ConsensusGroup, store_url: str, namespace: str
+    consensus: ConsensusGroup, store_url: str | None, namespace: str
 ) -> None:
     """Each batch is where its writer was told, and a follower sees the same as a later reader."""
     log = consensus.log("l")
@@ -76,7 +76,7 @@ def test_racing_clients_get_whole_batches_in_one_order(
         assert list(log.read(after=after)) == followed[after:]
 
 
-async def test_concurrent_appends_share_a_commit(store_url: str, namespace: str) -> None:
+async def test_concurrent_appends_share_a_commit(store_url: str | None, namespace: str) -> None:
     """They keep their order. Large ones are split up, and a failed condition harms no neighbour."""
     async with two_links(store_url, namespace) as (link, _):
         log = LogWriter(LogSlots(link.scope, "l"), BackgroundTasks())
@@ -93,7 +93,7 @@ async def test_concurrent_appends_share_a_commit(store_url: str, namespace: str)
         assert results == [201, 202, 203]
 
 
-async def test_a_condition_is_judged_by_the_store(store_url: str, namespace: str) -> None:
+async def test_a_condition_is_judged_by_the_store(store_url: str | None, namespace: str) -> None:
     """The end that a client remembers neither lets a wrong append in nor keeps a right one out."""
     async with two_links(store_url, namespace) as links:
         a, b = (LogSlots(link.scope, "l") for link in links)
@@ -113,15 +113,16 @@ def test_a_lost_reply_does_not_append_twice(new_cluster: Callable[..., Any]) -> 
         log.append(["first"])
         for times in (1, 2, 3):
             for proxy in cluster.proxies:
-                # the header of a batch, or a write to etcd
-                proxy.lose_replies(b"log1" if "quorum" in cluster.url else b"put", times=times)
+                proxy.lose_replies(b"put", times=times)
             assert log.append([times]) == times + 1
 
         assert sum(proxy.lost_replies for proxy in cluster.proxies) >= 3
         assert [entry.value for entry in log.read()] == ["first", 1, 2, 3]
 
 
-async def test_an_unknown_outcome_names_its_only_place(store_url: str, namespace: str) -> None:
+async def test_an_unknown_outcome_names_its_only_place(
+    store_url: str | None, namespace: str
+) -> None:
     """Each caller of a shared commit can look there, and the next append comes after it."""
     async with two_links(store_url, namespace) as (link, _):
         log = LogWriter(LogSlots(link.scope, "l"), BackgroundTasks())
@@ -135,7 +136,7 @@ async def test_an_unknown_outcome_names_its_only_place(store_url: str, namespace
 
 
 @one_store
-async def test_the_cost_does_not_grow_with_the_log(store_url: str, namespace: str) -> None:
+async def test_the_cost_does_not_grow_with_the_log(store_url: str | None, namespace: str) -> None:
     """A new client needs the same requests to read the last entries and to append."""
     async with two_links(store_url, namespace) as (a, b):
         writer = LogWriter(LogSlots(a.scope, "l"), BackgroundTasks())
@@ -176,7 +177,7 @@ def test_trim_keeps_indexes_and_never_skips_silently(consensus: ConsensusGroup) 
     assert log.append([7]) == 7
 
 
-async def test_a_trimmed_log_reuses_its_registers(store_url: str, namespace: str) -> None:
+async def test_a_trimmed_log_reuses_its_registers(store_url: str | None, namespace: str) -> None:
     """A full one overwrites nothing, a broken trim goes on, a writer rounds behind catches up."""
     async with two_links(store_url, namespace) as (a, b):
         log, behind = (LogSlots(link.scope, "l", ring_slots=4) for link in (a, b))
@@ -202,7 +203,7 @@ async def test_a_trimmed_log_reuses_its_registers(store_url: str, namespace: str
 
 @one_store
 async def test_a_trim_that_has_begun_does_not_claim_no_effect(
-    store_url: str, namespace: str
+    store_url: str | None, namespace: str
 ) -> None:
     """NoMajority promises that nothing was changed, but the entries are gone for readers."""
     async with two_links(store_url, namespace) as (link, _):
@@ -217,7 +218,7 @@ async def test_a_trim_that_has_begun_does_not_claim_no_effect(
 
 @one_store
 async def test_a_reader_ahead_of_the_log_is_not_hit_by_a_trim(
-    store_url: str, namespace: str
+    store_url: str | None, namespace: str
 ) -> None:
     """It waits for index 3, and has lost nothing when 1 and 2 are trimmed."""
     async with two_links(store_url, namespace) as links:
@@ -231,7 +232,7 @@ async def test_a_reader_ahead_of_the_log_is_not_hit_by_a_trim(
 
 
 @one_store
-async def test_only_a_writer_with_rivals_pauses(store_url: str, namespace: str) -> None:
+async def test_only_a_writer_with_rivals_pauses(store_url: str | None, namespace: str) -> None:
     """Else the last winner keeps the log to itself, until the others give up with Conflict."""
     async with two_links(store_url, namespace) as links:
         a, b = (LogWriter(LogSlots(link.scope, "l"), BackgroundTasks()) for link in links)

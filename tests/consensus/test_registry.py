@@ -18,7 +18,7 @@ from coordq.errors import (
 from tests.consensus.unreliable_link import two_links
 
 pytestmark = pytest.mark.live
-one_store = pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
+one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 
 
 def test_versions_guard_writes_and_never_come_back(consensus: ConsensusGroup) -> None:
@@ -76,7 +76,7 @@ def test_watch_yields_the_present_then_changes(consensus: ConsensusGroup) -> Non
 
 
 async def test_list_leaves_out_deleted_and_damaged_keys(
-    consensus: ConsensusGroup, store_url: str, namespace: str
+    consensus: ConsensusGroup, store_url: str | None, namespace: str
 ) -> None:
     """One bad record harms itself only."""
     for key in ("a/2", "a/1", "a/3", "b"):
@@ -97,20 +97,24 @@ async def test_list_leaves_out_deleted_and_damaged_keys(
     assert consensus.set("a/bad", "repaired").version == 2
 
 
-def test_namespaces_groups_and_coordq_have_their_own_keys(store_url: str, namespace: str) -> None:
+def test_namespaces_groups_and_coordq_have_their_own_keys(
+    store_url: str | None, namespace: str
+) -> None:
     """No key of one reaches into another."""
     with (
         coordq.connect_consensus(store_url, namespace=namespace) as top,
         coordq.connect_consensus(store_url, namespace=f"{namespace}-2") as other,
     ):
-        scopes = [top, top.internal, other, top.group("value"), top.group("value").group("k")]
+        scopes = [top, other, top.group("value"), top.group("value").group("k")]
+        scopes += [top.internal] if store_url else []
         for number, scope in enumerate(scopes):
             scope.set("k", number, if_version=0)
             scope.log("k").append([number], if_last_index=0)
 
-        assert [entry.value for scope in scopes for entry in scope.list()] == [0, 1, 2, 3, 4]
+        assert [entry.value for scope in scopes for entry in scope.list()] == [*range(len(scopes))]
 
 
+@one_store
 def test_a_group_without_a_majority_only_reads_and_recovers(
     consensus: ConsensusGroup, new_cluster: Callable[..., Any]
 ) -> None:
@@ -148,13 +152,13 @@ def test_a_group_without_a_majority_only_reads_and_recovers(
 def test_voters_are_changed_through_the_client(
     consensus: ConsensusGroup, new_cluster: Callable[..., Any]
 ) -> None:
-    """The data stays."""
+    """The data stays, and repeating a part of the change does nothing."""
     cluster = new_cluster()
     group = consensus.group("eu", consensus=cluster.url)
     group.set("k", 1)
     group.replace_voter(cluster.addresses[0], cluster.start_spare())
-    group.add_voter(cluster.start_spare())
-    group.remove_voters(cluster.addresses[1])
+    group.add_voter(cluster.addresses[-1])
+    group.remove_voters(cluster.addresses[0])
 
-    assert {voter.address for voter in group.members()} == set(cluster.addresses[2:])
+    assert {voter.address for voter in group.members()} == set(cluster.addresses[1:])
     assert group.get("k").value == 1

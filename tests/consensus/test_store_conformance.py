@@ -1,19 +1,19 @@
-"""The contract of `ConsensusStoreProtocol`. Every test runs unchanged on both stores."""
+"""The contract of `ConsensusStoreProtocol`. Tests that need no members run on both stores."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
-from functools import cache
 from typing import Any
 
 import pytest
 
 from chaos.history.register_history import RegisterHistory
-from coordq.consensus.register import KEPT_WRITE_IDS, Register
+from coordq.consensus.register import Register
 from coordq.consensus.store import VALUE_BYTES_MAX, ConsensusStoreProtocol
+from coordq.engine.consensus.etcd_store import EtcdStore
 from coordq.errors import (
     InvalidInput,
     NoMajority,
@@ -39,17 +39,16 @@ REPAIRS = {"kill": "restart", "pause": "resume", "cut": "heal"}
 
 
 @pytest.fixture(scope="module")
-def proxied_clusters() -> Iterator[Callable[[str], Any]]:
-    with ExitStack() as clusters:
-        yield cache(lambda kind: clusters.enter_context(start_cluster(kind, proxied=True)))
+def proxied_cluster() -> Iterator[Any]:
+    with start_cluster(proxied=True) as cluster:
+        yield cluster
 
 
 @pytest.fixture
-def voters(store_kind: str, proxied_clusters: Callable[[str], Any]) -> Any:
-    """Three voters behind proxies. Each test repairs them, but for the last, which replaces one."""
-    cluster = proxied_clusters(store_kind)
-    asyncio.run(all_answer(cluster))
-    return cluster
+def voters(proxied_cluster: Any) -> Any:
+    """Three members behind proxies. Each test repairs them, but the last, which replaces one."""
+    asyncio.run(all_answer(proxied_cluster))
+    return proxied_cluster
 
 
 async def all_answer(voters: Any) -> None:
@@ -67,12 +66,11 @@ def broken(voters: Any, fault: str, *indexes: int) -> Iterator[None]:
 
 
 @contextmanager
-def losing_replies(voters: Any, value: bytes, *, times: int) -> Iterator[None]:
-    """Each voter loses replies from the request on that stores `value`; etcd gets it in base64."""
-    match = b"request_put" if voters.url.startswith("etcd") else value
+def losing_replies(voters: Any, *, times: int) -> Iterator[None]:
+    """Each voter loses replies from the request on that stores a value."""
     with ExitStack() as repairs:
         for proxy in voters.proxies:
-            proxy.lose_replies(match, times=times, then_any=True)
+            proxy.lose_replies(b"request_put", times=times, then_any=True)
             repairs.callback(proxy.lose_replies, times=0)
         yield
 
@@ -85,11 +83,11 @@ async def state(store: ConsensusStoreProtocol, key: str, *, stale: bool = False)
 # -- a healthy store -------------------------------------------------------------------------------
 
 
-async def test_what_is_written_is_read_back(voters: Any, namespace: str) -> None:
+async def test_what_is_written_is_read_back(store_url: str | None, namespace: str) -> None:
     """Also no bytes, all bytes and the largest value. A deletion counts as a version."""
     key = f"{namespace}/ü {{a}}*"
     values = [b"", bytes(range(256)), b"x" * VALUE_BYTES_MAX, None, b"again"]
-    async with opened(voters.url) as writer, opened(voters.url) as reader:
+    async with opened(store_url) as writer, opened(store_url) as reader:
         assert await reader.read(key, timeout_s=LONG_S) == Register()
         for version, value in enumerate(values):
             assert (await put(writer, key, value, version)).written
@@ -98,9 +96,11 @@ async def test_what_is_written_is_read_back(voters: Any, namespace: str) -> None
             await put(writer, key, bytes(VALUE_BYTES_MAX + 1), len(values))
 
 
-async def test_a_write_for_another_version_has_no_effect(voters: Any, namespace: str) -> None:
+async def test_a_write_for_another_version_has_no_effect(
+    store_url: str | None, namespace: str
+) -> None:
     """It returns the present state, whatever its client saw last."""
-    async with opened(voters.url) as first, opened(voters.url) as second:
+    async with opened(store_url) as first, opened(store_url) as second:
         await put(first, namespace, b"a")
         await put(second, namespace, b"b", 1)
 
@@ -109,19 +109,19 @@ async def test_a_write_for_another_version_has_no_effect(voters: Any, namespace:
             assert (written, register.version, register.value) == (False, 2, b"b")
 
 
-async def test_one_of_many_concurrent_writes_wins(voters: Any, namespace: str) -> None:
+async def test_one_of_many_concurrent_writes_wins(store_url: str | None, namespace: str) -> None:
     """Calls overlap within a client and between clients, and equal values confuse nobody."""
-    async with opened(voters.url) as first, opened(voters.url) as second:
+    async with opened(store_url) as first, opened(store_url) as second:
         for version in range(3):
             writes = (put(store, namespace, b"same", version) for store in [first, second] * 4)
 
             assert sum(result.written for result in await asyncio.gather(*writes)) == 1
 
 
-async def test_a_repeated_write_is_recognized(voters: Any, namespace: str) -> None:
+async def test_a_repeated_write_is_recognized(store_url: str | None, namespace: str) -> None:
     """Also by another client, and after a later write."""
     write = new_write(b"a")
-    async with opened(voters.url) as first, opened(voters.url) as second:
+    async with opened(store_url) as first, opened(store_url) as second:
         await first.compare_and_set(namespace, write, timeout_s=LONG_S)
         await put(first, namespace, b"b", 1)
 
@@ -129,9 +129,9 @@ async def test_a_repeated_write_is_recognized(voters: Any, namespace: str) -> No
         assert (written, register.version, register.value) == (True, 2, b"b")
 
 
-async def test_keys_are_listed_by_a_literal_prefix(voters: Any, namespace: str) -> None:
+async def test_keys_are_listed_by_a_literal_prefix(store_url: str | None, namespace: str) -> None:
     """They come sorted, and no character of the prefix is a pattern."""
-    async with opened(voters.url) as store:
+    async with opened(store_url) as store:
         for name in ("a*/ü", "a*/2", "a*/10", "ab/1", "a*0"):
             await put(store, namespace + name, b"x")
 
@@ -140,9 +140,9 @@ async def test_keys_are_listed_by_a_literal_prefix(voters: Any, namespace: str) 
         assert await store.list_keys(f"{namespace}z", timeout_s=LONG_S) == []
 
 
-async def test_a_wait_ends_with_a_newer_version(voters: Any, namespace: str) -> None:
+async def test_a_wait_ends_with_a_newer_version(store_url: str | None, namespace: str) -> None:
     """It does not matter whether that comes before or during the wait."""
-    async with opened(voters.url) as writer, opened(voters.url) as watcher:
+    async with opened(store_url) as writer, opened(store_url) as watcher:
         waiting = asyncio.create_task(watcher.wait_for_change(namespace, 1, timeout_s=LONG_S))
         await put(writer, namespace, b"a")
         assert await watcher.wait_for_change(namespace, 1, timeout_s=SHORT_S) is None
@@ -152,9 +152,11 @@ async def test_a_wait_ends_with_a_newer_version(voters: Any, namespace: str) -> 
         assert await watcher.wait_for_change(namespace, 1, timeout_s=LONG_S) == deleted
 
 
-async def test_cancelled_calls_do_not_harm_later_ones(voters: Any, namespace: str) -> None:
+async def test_cancelled_calls_do_not_harm_later_ones(
+    store_url: str | None, namespace: str
+) -> None:
     """No reply reaches the wrong call, wherever a call is interrupted."""
-    async with opened(voters.url) as store:
+    async with opened(store_url) as store:
         await put(store, namespace, b"a")
         for steps in range(1, 25):
             call = asyncio.create_task(put(store, f"{namespace}/{steps}", b"other"))
@@ -167,12 +169,15 @@ async def test_cancelled_calls_do_not_harm_later_ones(voters: Any, namespace: st
             assert await state(store, namespace) == (1, b"a")
 
 
-async def test_the_status_names_all_voters(voters: Any, store_kind: str) -> None:
+# -- the members of etcd -----------------------------------------------------------------------------
+
+
+async def test_the_status_names_all_voters(voters: Any) -> None:
     """The address of one voter is enough to find them."""
-    async with opened(f"{store_kind}://{voters.addresses[1]}") as store:
+    async with opened(f"etcd://{voters.addresses[1]}") as store:
         status = await wait_for_voters(store, voters.addresses)
 
-    assert (status.kind, status.quorum, len({v.id for v in status.voters})) == (store_kind, 2, 3)
+    assert (status.kind, status.quorum, len({v.id for v in status.voters})) == ("etcd", 2, 3)
     assert all(v.version and v.round_trip_ms and v.address in status.url for v in status.voters)
 
 
@@ -180,14 +185,14 @@ async def test_removing_a_mistyped_address_is_an_error(voters: Any) -> None:
     """The operator would go on to switch off a server that still votes."""
     async with opened(voters.url) as store:
         with pytest.raises(NotFound, match=":1 is not a voter"):
-            await store.remove_voters(["127.0.0.1:1"], timeout_s=LONG_S)
+            await store.change_voters(remove=["127.0.0.1:1"], timeout_s=LONG_S)
 
 
 async def test_the_last_voters_cannot_be_removed(voters: Any) -> None:
     """The refusal comes before any of them is gone."""
     async with opened(voters.url) as store:
         with pytest.raises((InvalidInput, Refused)):
-            await store.remove_voters(voters.addresses, timeout_s=LONG_S)
+            await store.change_voters(remove=voters.addresses, timeout_s=LONG_S)
 
         await wait_for_voters(store, voters.addresses)
 
@@ -200,7 +205,7 @@ async def test_a_write_whose_replies_are_lost_counts_once(voters: Any, namespace
     for proxy in voters.proxies:
         proxy.lost_replies = 0
     async with opened(voters.url) as store:
-        with losing_replies(voters, b"precious", times=1):
+        with losing_replies(voters, times=1):
             assert (await put(store, namespace, b"precious")).written
 
         assert any(proxy.lost_replies for proxy in voters.proxies)
@@ -208,27 +213,20 @@ async def test_a_write_whose_replies_are_lost_counts_once(voters: Any, namespace
 
 
 async def test_a_write_that_took_effect_is_never_a_conflict(voters: Any, namespace: str) -> None:
-    """If it was never confirmed, and the register has forgotten its id, it stays unknown."""
+    """If it was never confirmed, its outcome is unknown."""
     async with opened(voters.url) as store, opened(voters.url) as other:
 
         async def unconfirmed_write() -> object:
             write = new_write(b"precious")
             key = f"{namespace}/{write.id.hex()}"
             with (
-                losing_replies(voters, b"precious", times=10**6),
+                losing_replies(voters, times=10**6),
                 pytest.raises((NoMajority, OutcomeUnknown)) as caught,
             ):
                 await store.compare_and_set(key, write, timeout_s=SHORT_S)
-            return await state(other, key) == (1, b"precious") and (key, write, caught.type)
+            return await state(other, key) == (1, b"precious") and caught.type
 
-        key, write, error = await wait_until_async(unconfirmed_write)
-        assert error is OutcomeUnknown
-        for version in range(1, KEPT_WRITE_IDS + 1):
-            await put(other, key, b"later", version)
-
-        with pytest.raises(OutcomeUnknown):
-            await store.compare_and_set(key, write, timeout_s=LONG_S)
-        assert await state(other, key) == (KEPT_WRITE_IDS + 1, b"later")
+        assert await wait_until_async(unconfirmed_write) is OutcomeUnknown
 
 
 @pytest.mark.parametrize("fault", REPAIRS if FULL else ["pause"])
@@ -249,9 +247,9 @@ async def test_a_stale_read_does_not_wait_for_silent_voters(voters: Any, namespa
     """That holds after a long partition too, when each request may take longer than the call."""
     async with opened(voters.url) as store:
         await state(store, namespace)
-        if endpoints := getattr(store, "_endpoints", None):
-            endpoints.current = voters.addresses[0]
-            endpoints.request_timeout.measured_s = 2 * LONG_S
+        assert isinstance(store, EtcdStore)
+        store._endpoints.current = voters.addresses[0]
+        store._endpoints.request_timeout.measured_s = 2 * LONG_S
 
         with broken(voters, "pause", 0, 1):
             assert await state(store, namespace, stale=True) == (0, None)
@@ -286,14 +284,11 @@ async def test_a_minority_serves_only_stale_reads(voters: Any, namespace: str) -
 async def checked_clients(voters: Any, namespace: str) -> AsyncIterator[RegisterHistory]:
     """Four clients, which prefer different voters, use two keys. Then their history is checked."""
     history, keys = RegisterHistory(), [f"{namespace}/a", f"{namespace}/b"]
-    scheme = voters.url.partition(":")[0]
     async with AsyncExitStack() as stores:
         async with asyncio.TaskGroup() as clients:
             for seed in range(4):
                 addresses = voters.addresses[seed:] + voters.addresses[:seed]
-                store = await stores.enter_async_context(
-                    opened(f"{scheme}://{','.join(addresses)}")
-                )
+                store = await stores.enter_async_context(opened(f"etcd://{','.join(addresses)}"))
                 clients.create_task(history.run_client(store, keys, seed=seed, pause_s=0.03))
             await more_writes(history)
             yield history
@@ -312,14 +307,12 @@ async def more_writes(history: RegisterHistory) -> None:
 @pytest.mark.slow
 async def test_histories_are_linearizable_under_faults(voters: Any, namespace: str) -> None:
     """Kills, stops, cuts and lost replies hit voters and etcd's leader; at last all are killed."""
-    choices, is_etcd = random.Random(1), voters.url.startswith("etcd")
+    choices = random.Random(1)
     async with checked_clients(voters, namespace) as history:
         for number in range(6 if FULL else 1):
             for fault, index in zip(REPAIRS, choices.sample(range(3), 3), strict=True):
-                with broken(
-                    voters, fault, voters.leader() if is_etcd and number % 2 == 0 else index
-                ):
-                    if is_etcd and fault == "cut":  # clients still reach the isolated member
+                with broken(voters, fault, voters.leader() if number % 2 == 0 else index):
+                    if fault == "cut":  # clients still reach the isolated member
                         for proxy in voters.proxies:
                             proxy.heal()
                     await more_writes(history)
@@ -332,17 +325,14 @@ async def test_histories_are_linearizable_under_faults(voters: Any, namespace: s
 
 async def test_the_checker_catches_stale_reads(voters: Any, namespace: str) -> None:
     """The planted bug: a client takes the answer of a voter that has missed a write for fresh."""
-    history, is_etcd = RegisterHistory(), voters.url.startswith("etcd")
+    history = RegisterHistory()
     async with opened(voters.url) as writer, opened(voters.url) as reader:
-        with broken(voters, "cut" if is_etcd else "kill", 0):
+        with broken(voters, "cut", 0):
             await history.write(writer, namespace, 0, timeout_s=LONG_S)
             await writer.close()
             voters.cut(1)
             voters.cut(2)
-            if is_etcd:
-                voters.proxies[0].heal()
-            else:
-                voters.restart(0)
+            voters.proxies[0].heal()
             try:
                 assert history.violations() == {}
                 await history.read(reader, namespace, stale=True, timeout_s=LONG_S)
@@ -364,10 +354,10 @@ async def test_four_of_seven_become_a_group_of_four(new_cluster: Any, namespace:
         for index in (4, 5, 6):
             seven.kill(index)
         with broken(seven, "pause", 3), pytest.raises(NoMajority):
-            await store.remove_voters(seven.addresses[3:], timeout_s=SHORT_S)
+            await store.change_voters(remove=seven.addresses[3:], timeout_s=SHORT_S)
 
         for _ in range(2):
-            await store.remove_voters(seven.addresses[4:], timeout_s=LONG_S)
+            await store.change_voters(remove=seven.addresses[4:], timeout_s=LONG_S)
         status = await wait_for_voters(store, seven.addresses[:4])
         assert (len(status.voters), status.quorum) == (4, 3)
         seven.kill(3)
@@ -380,10 +370,12 @@ async def test_voters_come_and_go_under_writes(new_cluster: Any, namespace: str)
     group = new_cluster()
     async with checked_clients(group, namespace), opened(group.url) as store:
         group.kill(0)
-        await store.replace_voter(group.addresses[0], group.start_spare(), timeout_s=LONG_S)
+        await store.change_voters(
+            add=group.start_spare(), remove=[group.addresses[0]], timeout_s=LONG_S
+        )
         if FULL:  # etcd wants 5 s between changes
-            await store.add_voter(group.start_spare(), timeout_s=LONG_S)
-            await store.remove_voters([group.addresses[1]], timeout_s=LONG_S)
+            await store.change_voters(add=group.start_spare(), timeout_s=LONG_S)
+            await store.change_voters(remove=[group.addresses[1]], timeout_s=LONG_S)
 
         assert (await wait_for_voters(store, group.addresses[-3:])).quorum == 2
 
@@ -394,8 +386,8 @@ async def test_a_voter_is_replaced_under_writes(voters: Any, namespace: str) -> 
         await put(store, namespace, b"untouched")
         new = voters.start_spare()
         for _ in range(2):
-            await store.replace_voter(voters.addresses[0], new, timeout_s=LONG_S)
-        await store.add_voter(new, timeout_s=LONG_S)
+            await store.change_voters(add=new, remove=[voters.addresses[0]], timeout_s=LONG_S)
+        await store.change_voters(add=new, timeout_s=LONG_S)
 
         assert len((await wait_for_voters(store, voters.addresses[1:])).voters) == 3
         voters.kill(0)

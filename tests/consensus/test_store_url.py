@@ -18,15 +18,13 @@ def test_addresses_get_one_spelling_and_a_default_port() -> None:
 
     assert url.addresses == ("a.example:2379", "b:12", "[::1]:2379")
     assert split_address(url.addresses[2]) == ("::1", 2379)
-    assert parse_store_url("quorum://a").addresses == ("a:7379",)
 
 
-def test_a_password_is_passed_on_but_never_shown() -> None:
+def test_a_password_is_never_shown() -> None:
     """URLs end up in logs and errors."""
     url = parse_store_url("etcd+tls://ann:secret%2F@x@a")
 
     assert (url.username, url.password, url.tls) == ("ann", "secret/@x", True)
-    assert parse_store_url(url.text) == url
     assert str(url) == "etcd+tls://ann:***@a:2379"
     assert "secret" not in repr(url)
 
@@ -40,13 +38,13 @@ def test_a_password_is_passed_on_but_never_shown() -> None:
         ("etcd://", "names no host"),
         ("etcd://a,,b", "host number 2"),
         ("etcd://a:0", "port from 1 to 65535"),
-        ("quorum://a:65536", "port from 1 to 65535"),
+        ("etcd://a:65536", "port from 1 to 65535"),
         ("etcd://ann:secret", "host number 1"),
         ("etcd://::1", "[IPV6]:PORT"),
         ("etcd://[1:2]", "[IPV6]:PORT"),
         ("etcd://10.0.0.256", "host number 1"),
-        ("quorum://a,b,A:7379", "names a:7379 twice"),
-        ("quorum://a/0", "takes no path"),
+        ("etcd://a,b,A:2379", "names a:2379 twice"),
+        ("etcd://a/0", "takes no path"),
         ("etcd://a,etcd://b", "scheme only once"),
         ("etcd://secret@a", "USER:PASSWORD@"),
         ("etcd://:secret@a", "USER:PASSWORD@"),
@@ -55,7 +53,7 @@ def test_a_password_is_passed_on_but_never_shown() -> None:
         ("etcd://a?ssl_ca_certs=ca.pem", "needs the scheme etcd+tls://"),
         ("etcd+tls://a?ssl_ca_certs=", "ssl_ca_certs is empty"),
         ("etcd+tls://a?ssl_ca_certs=/missing", "ssl_ca_certs cannot be used"),
-        ("quorum+tls://a?ssl_keyfile=/missing", "ssl_certfile and ssl_keyfile cannot be used"),
+        ("etcd+tls://a?ssl_keyfile=/missing", "ssl_certfile and ssl_keyfile cannot be used"),
     ],
 )
 def test_a_bad_url_is_refused(text: object, message: str) -> None:
@@ -89,10 +87,9 @@ def test_versions_of_etcd_are_judged(level: str, versions: str) -> None:
     assert {grade_etcd_version(version)[0] for version in versions.split()} == {level}
 
 
-@pytest.mark.parametrize("text", ["quorum://a,b,c", "etcd://ann:s3cret@a"])
-def test_a_printed_address_can_be_used(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_printed_address_can_be_used(monkeypatch: pytest.MonkeyPatch) -> None:
     """Operators are told to pass it on after a change of voters."""
     monkeypatch.setenv("COORDQ_CONSENSUS_PASSWORD", "s3cret")
-    url = parse_store_url(text)
+    url = parse_store_url("etcd://ann:s3cret@a")
 
     assert parse_store_url(url.shown) == url

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 from coordq.client.consensus.register_scope import RegisterScope
 from coordq.consensus.store import ConsensusStoreProtocol
-from coordq.engine.consensus.open_store import open_store
 from coordq.errors import NoMajority, OutcomeUnknown
+from tests.consensus.stores import opened
 
 
 class UnreliableLink:
@@ -61,11 +61,7 @@ class UnreliableLink:
 
 
 @asynccontextmanager
-async def two_links(url: str, namespace: str) -> AsyncIterator[list[UnreliableLink]]:
+async def two_links(url: str | None, namespace: str) -> AsyncIterator[list[UnreliableLink]]:
     """Gives the links of two clients."""
-    stores = [open_store(url), open_store(url)]
-    try:
-        yield [UnreliableLink(store, namespace) for store in stores]
-    finally:
-        for store in stores:
-            await store.close()
+    async with opened(url) as first, opened(url) as second:
+        yield [UnreliableLink(store, namespace) for store in (first, second)]

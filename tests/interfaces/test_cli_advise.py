@@ -22,7 +22,7 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
         assert line in said.stdout.splitlines()
     assert "reasons:\n  - beyond 30 agents" in said.stdout
     assert "not guaranteed:\n  - An agent that lies" in said.stdout
-    assert "\n  coordq consensus up " in said.stdout
+    assert "\n  coordq consensus status" in said.stdout
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
     assert commands
     for command in commands:
         parse(shlex.split(command, comments=True))
-    for url in re.findall(r"(?:quorum|etcd)://\S+", text):
+    for url in re.findall(r"etcd://\S+", text):
         assert len(parse_store_url(url).addresses) == advice["voters"]
 
 

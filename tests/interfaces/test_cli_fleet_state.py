@@ -143,7 +143,7 @@ def test_status_shows_the_store_until_an_operator_leaves_it(shell: Shell, client
 
 
 @pytest.mark.parametrize("command", ["supervisor", "worker", "dev", "fleet up --check"])
-@pytest.mark.parametrize("url", ["", "redis://:secret@a", "quorum://:secret@a:port,b,c"])
+@pytest.mark.parametrize("url", ["", "redis://:secret@a", "etcd://ann:secret@a:port,b,c"])
 def test_a_bad_store_address_starts_nothing(
     shell: Shell, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, url: str
 ) -> None:

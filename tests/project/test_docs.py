@@ -20,7 +20,6 @@ import click
 import pytest
 
 import coordq
-from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import errors
 from coordq.engine import agent_keys, bus_keys, keys, plan_keys
 from coordq.engine.memory import memory_keys
@@ -112,16 +111,12 @@ def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) 
     assert done.returncode == 0, done.stderr
 
 
-def test_the_other_examples_run(redis_url: str, namespace: str) -> None:
-    """Each Python block runs, with the addresses of the test servers."""
-    with VoterCluster() as voters:
-        for code in blocks("python")[1:]:
-            store = voters.url if "COORDQ_CONSENSUS" in code else None
-            there = code.replace(
-                "connect()", f"connect('{redis_url}?ns={namespace}', consensus={store!r})"
-            )
-            assert there != code
-            exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
+def test_the_other_examples_run(tmp_path: Path) -> None:
+    """Each Python block runs on the embedded server, as it does after `pip install`."""
+    for code in blocks("python")[1:]:
+        there = code.replace("connect()", f"connect('embedded://{tmp_path}')")
+        assert there != code
+        exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
 
 
 def called(code: str) -> Iterator[tuple[str, str]]:

@@ -22,6 +22,7 @@ import pytest
 
 import coordq
 from coordq import Client
+from tests.consensus.stores import require_etcd
 from tests.waiting import wait_until
 
 collect_ignore = ["example_app"]  # a project of its own: chapter 38 runs its tests
@@ -117,11 +118,12 @@ def agents(folder: Path) -> Any:
 @pytest.fixture(scope="module")
 def voters(shell: Shell) -> Iterator[str]:
     """The address that `coordq consensus dev` prints; it runs until the chapter ends."""
+    require_etcd()
     with shell.start("consensus", "dev", "--port", "0", "--data-dir", "voters") as process:
         try:
             assert process.stdout
             address = process.stdout.readline().strip()
-            assert address.startswith("quorum://"), address
+            assert address.startswith("etcd://"), address
             yield address
         finally:
             process.terminate()

@@ -12,8 +12,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from benchmarks.coordination.voter_cluster import VoterCluster
 from coordq import Client
+from tests.consensus.stores import start_cluster
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -89,7 +89,7 @@ def test_a_consensus_store_can_elect_the_leader(
     client: Client, shell: Shell, supervise: Supervise
 ) -> None:
     """Then there is one leader even with two Redis primaries, and the settings outlive Redis."""
-    with VoterCluster() as voters:  # as `coordq consensus dev` starts them
+    with start_cluster() as voters:  # three etcd members, as `coordq consensus dev` starts them
         supervisor = supervise("--consensus", voters.url)
         wait_until(lambda: leader_pid(client) == supervisor.pid, within=60)
 

@@ -1,11 +1,13 @@
 """Chapter 39. A leader election, a versioned register and a log.
 
-A Redis failover can lose the last writes. What must never be lost or decided twice goes to a
-consensus store, where a majority of voters has it on disk. `coordq consensus dev` starts three on
-your machine, and prints the address that is `voters` here.
+On one machine they need no setting: the embedded server keeps them. A Redis with replicas is
+refused, because its failover can lose the last writes. Then set COORDQ_CONSENSUS to an etcd
+cluster, as the next chapter does; the code stays the same.
 """
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import pytest
 
@@ -13,9 +15,15 @@ import coordq
 from coordq.errors import Conflict, WaitTimeout
 
 
-def test_ten_lines(url: str, voters: str) -> None:
-    """With COORDQ_CONSENSUS set to the address, `coordq.connect()` needs no arguments."""
-    with coordq.connect(url, consensus=voters) as client:
+@pytest.fixture
+def embedded(tmp_path: Path) -> str:
+    """A new embedded server, like the one that `coordq.connect()` starts without arguments."""
+    return f"embedded://{tmp_path}"
+
+
+def test_ten_lines(embedded: str) -> None:
+    """The leader changes a key that nobody else has changed, and notes that in the log."""
+    with coordq.connect(embedded) as client:
         log = client.consensus.log("releases")
         with client.consensus.lead("releaser") as term:  # waits until elected
             old = client.consensus.get("model")
@@ -26,22 +34,23 @@ def test_ten_lines(url: str, voters: str) -> None:
         assert [(e.index, e.value["ship"]) for e in log.read()] == [(1, "v7"), (2, "docs")]
 
 
-def test_one_leads_at_a_time(voters: str) -> None:
+def test_one_leads_at_a_time(embedded: str) -> None:
     """Send the epoch with your writes: their receiver can then refuse a former leader."""
-    with coordq.connect_consensus(voters) as ann, coordq.connect_consensus(voters) as bob:
-        with ann.lead("indexer", holder="ann") as first:
+    with coordq.connect(embedded) as ann, coordq.connect(embedded) as bob:
+        with ann.consensus.lead("indexer", holder="ann") as first:
             assert first.is_valid  # ask before each piece of work
-            with pytest.raises(WaitTimeout, match="ann"), bob.lead("indexer", timeout=0):
+            with pytest.raises(WaitTimeout, match="ann"), bob.consensus.lead("indexer", timeout=0):
                 pass
 
-        with bob.lead("indexer") as second:
+        with bob.consensus.lead("indexer") as second:
             assert second.epoch > first.epoch
             assert not first.is_valid
 
 
-def test_the_slower_writer_gets_a_conflict(voters: str) -> None:
+def test_the_slower_writer_gets_a_conflict(embedded: str) -> None:
     """`update` reads again and repeats by itself."""
-    with coordq.connect_consensus(voters) as consensus:
+    with coordq.connect(embedded) as client:
+        consensus = client.consensus
         seen = consensus.set("replicas", 3)
         consensus.set("replicas", 4, if_version=seen.version)
 

@@ -3,6 +3,9 @@
 All who apply the same entries in the same order have the same state. A transfer is two entries in
 one batch, so a crash cannot leave half of it. `if_last_index` appends it only if the balance that
 was checked is still the latest, so nobody overdraws. There is no leader and no lock.
+
+The log is in etcd here. `coordq consensus dev` starts three members on your machine, and prints
+the address that is `voters` below.
 """
 
 from __future__ import annotations

@@ -166,10 +166,9 @@ def test_judges_follow_a_failover(server_binary: Path, tmp_path: Path) -> None:
 
 
 @long_form
-@pytest.mark.parametrize("kind", ["quorum", "etcd"])
-def test_the_list_may_be_in_the_consensus_store(redis_url: str, kind: str) -> None:
+def test_the_list_may_be_in_the_consensus_store(redis_url: str) -> None:
     """Then neither caller, worker nor judge has a file."""
-    with start_cluster(kind) as voters, new_group(redis_url) as four:
+    with start_cluster() as voters, new_group(redis_url) as four:
         listed = four.client.judges.list()
         del os.environ["COORDQ_JUDGES_FILE"]  # the group restores the environment
         os.environ["COORDQ_CONSENSUS"] = voters.url

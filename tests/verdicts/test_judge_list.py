@@ -166,14 +166,13 @@ def test_no_change_of_a_file_is_lost() -> None:
 
 
 @pytest.mark.live
-@pytest.mark.parametrize("kind", ["quorum", "etcd"])
 def test_changes_are_committed_by_the_store(
-    kind: str, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+    redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another client reads the exclusion, and no concurrent change is lost."""
     monkeypatch.delenv("COORDQ_JUDGES_FILE")
     assert "COORDQ_JUDGES_FILE or COORDQ_CONSENSUS" in judges("list").output
-    with start_cluster(kind) as cluster:
+    with start_cluster() as cluster:
         with coordq.connect(redis_url, namespace=namespace, consensus=cluster.url) as client:
             admit_five_at_once_and_exclude_one(client.judges)
             assert client.judges.list(stale=True).version == 7

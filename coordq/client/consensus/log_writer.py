@@ -118,7 +118,7 @@ class LogWriter:
         while self._pending and self._pending[0].deadline <= clock.monotonic():
             self._pending.popleft().finish(
                 NoMajority(
-                    f"Nothing was appended to the log {self.slots.name!r}: no majority of the "
-                    "voters answers. See `coordq consensus status`."
+                    f"Nothing was appended to the log {self.slots.name!r}: the consensus store "
+                    "does not answer. See `coordq consensus status`."
                 )
             )

@@ -13,9 +13,14 @@ from coordq.client.consensus.log_slots import LogSlots
 from coordq.client.consensus.log_writer import LogWriter
 from coordq.client.consensus.register_scope import RegisterScope, gather_all
 from coordq.consensus.store import ConsensusStoreProtocol
+from coordq.engine.consensus.open_store import open_store
+from coordq.engine.consensus.redis_store import RedisStore
+from coordq.engine.redis_url import RedisURL
 from coordq.errors import ClientClosed, NoConsensusStore
 
 T = TypeVar("T")
+OWN_REDIS: Final = "redis"
+"""In place of a URL: the store is the namespace's Redis."""
 REMEMBERED_NAMES: Final = 4096
 """How many logs, and elections, are cached. A dropped one costs a search, or a longer wait."""
 
@@ -24,6 +29,7 @@ class ScopeAddress(NamedTuple):
     """Where the registers of a group are."""
 
     url: str | None
+    """That of etcd, or OWN_REDIS; None if only etcd will do, and none is configured."""
     prefix: str
     timeout_s: float
 
@@ -34,8 +40,8 @@ class ScopeAddress(NamedTuple):
 class StoreConnections:
     """Opens stores when they are needed, and ends all that uses them when it is closed."""
 
-    def __init__(self, open_store: Callable[[str], ConsensusStoreProtocol]) -> None:
-        self._open_store = open_store
+    def __init__(self, redis: RedisURL) -> None:
+        self._redis = redis
         self._stores: dict[str, ConsensusStoreProtocol] = {}
         self._elections: dict[object, Election] = {}
         self._calls: set[asyncio.Future[object]] = set()
@@ -48,11 +54,13 @@ class StoreConnections:
         """Returns the registers at an address. Raises NoConsensusStore, InvalidURL."""
         if address.url is None:
             raise NoConsensusStore(
-                "No consensus store is configured. Run `coordq consensus dev`, and give the address"
-                " that it prints as COORDQ_CONSENSUS or connect(consensus=...)."
+                "This needs etcd. Set COORDQ_CONSENSUS or connect(consensus=...) to its address; "
+                "`coordq consensus dev` starts one on this machine."
             )
         if address.url not in self._stores:
-            self._stores[address.url] = self._open_store(address.url)
+            is_redis = address.url == OWN_REDIS
+            store = RedisStore(self._redis) if is_redis else open_store(address.url)
+            self._stores[address.url] = store
         return RegisterScope(self._stores[address.url], address.prefix, address.timeout_s)
 
     def _new_log(self, address: ScopeAddress, name: str) -> LogWriter:

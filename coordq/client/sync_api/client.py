@@ -89,17 +89,17 @@ class Client(APIBase):
 
     @property
     def consensus_url(self) -> str | None:
-        """The address of the consensus store, with its password; None without a store."""
+        """The address of etcd, with its password; None if none is configured."""
         return self._consensus_url
 
     @property
     def consensus(self) -> ConsensusAPI:
-        """Leader elections, a registry and ordered logs; they work while Redis is down."""
+        """Leader elections, a registry and ordered logs, in etcd or else in this Redis."""
         if "_consensus" not in vars(self):
             from coordq.client.sync_api.coordination.consensus import ConsensusAPI
 
             # of threads that get here together, all use the first one's
-            made = ConsensusAPI(self.consensus_url, self._namespace)
+            made = ConsensusAPI(self.consensus_url, self._engine.address)
             vars(self).setdefault("_consensus", made)
         return self._consensus
 

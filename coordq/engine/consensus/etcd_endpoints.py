@@ -273,5 +273,5 @@ class EtcdEndpoints:
         found = [address for address, known in self.member_ids.items() if known == member["ID"]]
         for url in member.get("clientURLs", []):
             with suppress(InvalidURL):  # such as a Unix socket
-                found.append(parse_address(url.partition("://")[2], "etcd"))
+                found.append(parse_address(url.partition("://")[2]))
         return sorted(found, key=lambda address: address not in self.url.addresses)

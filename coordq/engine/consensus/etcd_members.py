@@ -142,7 +142,7 @@ class EtcdMembers:
         Logs the command that starts the new member, and waits for it. Raises Refused when the
         time is over; the same call goes on from there.
         """
-        change = _MemberChange([parse_address(address, "etcd") for address in remove])
+        change = _MemberChange([parse_address(address) for address in remove])
         if add is not None:
             change.new, change.peer_url = _parse_new_member(add, self._endpoints.http.scheme)
         if change.new in change.old:
@@ -195,7 +195,7 @@ class EtcdMembers:
         known = set(self._endpoints.url.addresses).union(*map(self._addresses, members))
         if unknown := sorted(set(addresses) - known):
             raise NotFound(
-                f"{unknown[0]} is not a voter; see `coordq consensus members`. If it was removed "
+                f"{unknown[0]} is not a voter; see `coordq consensus status`. If it was removed "
                 "already, leave it out."
             )
 
@@ -203,7 +203,7 @@ class EtcdMembers:
         # one that the URL names may have been removed by an earlier, interrupted call
         if not (old or change.sent or set(change.old) <= set(self._endpoints.url.addresses)):
             raise NotFound(
-                f"{change.old[0]} is not a voter; see `coordq consensus members`. If it was "
+                f"{change.old[0]} is not a voter; see `coordq consensus status`. If it was "
                 f"removed already, only add {change.new}."
             )
         learner = {"peerURLs": [change.peer_url], "isLearner": True}
@@ -271,13 +271,13 @@ async def _until_answered(ask: Callable[[str], Awaitable[T]], address: str) -> T
 def _parse_new_member(text: str, scheme: str) -> tuple[str, str]:
     """Returns client address and peer URL; by default that has the next port, as 2379 and 2380."""
     given, separator, peer_url = text.partition("=")
-    address = parse_address(given, "etcd")
+    address = parse_address(given)
     if not separator:
         peer_url = f"{scheme}://{_shift_port(address, 1)}"
     match = re.fullmatch(r"(https?://)(.+:\d+)", peer_url)
     if match is None:
         raise InvalidURL(f"Write the peer URL of {address} as in {address}=https://HOST:2380.")
-    return address, match[1] + parse_address(match[2], "etcd")
+    return address, match[1] + parse_address(match[2])
 
 
 def _shift_port(address: str, by: int) -> str:

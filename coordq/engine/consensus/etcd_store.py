@@ -13,13 +13,12 @@ from typing import Final, NamedTuple
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.consensus.register import KEPT_WRITE_IDS, Register, RegisterWrite
-from coordq.consensus.store import ConsensusStatus, WriteResult, check_value_size
-from coordq.engine.consensus.bounded_table import remember
+from coordq.consensus.store import ConsensusStatus, WriteResult, check_value_size, outcome_unknown
 from coordq.engine.consensus.etcd_endpoints import RETRY_PAUSE_S, EtcdEndpoints
 from coordq.engine.consensus.etcd_http import EtcdJSON, EtcdRequestFailed, parse_reply
 from coordq.engine.consensus.etcd_members import EtcdMembers
 from coordq.engine.consensus.store_url import StoreURL
-from coordq.errors import CoordqError, NoMajority, OutcomeUnknown, StoreFull
+from coordq.errors import CoordqError, NoMajority, StoreFull
 
 PREFIX: Final = b"coordq/"
 PAGE_KEYS: Final = 1000
@@ -48,8 +47,6 @@ class EtcdStore:
         self._members = EtcdMembers(self._endpoints, barrier=partial(self._read_fresh, ""))
         self._last_seen: dict[str, _StoredRegister] = {}
         """Without values. It saves a write the read of the write ids; etcd checks it."""
-        self._unconfirmed: dict[tuple[str, bytes], None] = {}
-        """Key and id of the writes that a request may have applied without a reply."""
         self._watcher_reads = asyncio.Semaphore(WATCHER_READS_AT_ONCE)
         self._member_checks: dict[str, tuple[float, bool]] = {}
         """By address: when to ask again, and whether the member had a leader."""
@@ -86,12 +83,10 @@ class EtcdStore:
         return self._seen(key, register, int(pair.get("mod_revision", 0)))
 
     def _seen(self, key: str, register: Register, revision: int) -> _StoredRegister:
-        remember(
-            self._last_seen,
-            key,
-            _StoredRegister(replace(register, value=None), revision),
-            REMEMBERED_MAX,
-        )
+        self._last_seen.pop(key, None)
+        self._last_seen[key] = _StoredRegister(replace(register, value=None), revision)
+        if len(self._last_seen) > REMEMBERED_MAX:
+            del self._last_seen[next(iter(self._last_seen))]
         return _StoredRegister(register, revision)
 
     async def compare_and_set(
@@ -99,8 +94,6 @@ class EtcdStore:
     ) -> WriteResult:
         check_value_size(key, write)
         sent: list[str] = []
-        name = key, write.id
-        repeated = name in self._unconfirmed
         try:
             attempt = partial(self._write, key, write, sent)
             register = await self._endpoints.run(attempt, timeout_s=timeout_s)
@@ -109,13 +102,10 @@ class EtcdStore:
         except CoordqError as error:
             if not sent:
                 raise
-            raise _outcome_unknown(key, error.message) from None
-        finally:
-            if sent:
-                remember(self._unconfirmed, name, None, REMEMBERED_MAX)
+            raise outcome_unknown(key, error.message) from None
         outcome = write.outcome(register)
-        if outcome == "unknown" and (sent or repeated):
-            raise _outcome_unknown(key, f"{KEPT_WRITE_IDS} or more writes have followed it.")
+        if outcome == "unknown" and sent:
+            raise outcome_unknown(key, f"{KEPT_WRITE_IDS} or more writes have followed it.")
         return WriteResult(outcome == "written", register)
 
     async def _write(
@@ -195,12 +185,7 @@ class EtcdStore:
         ask_at, answer = self._member_checks.get(address, (0.0, True))
         if clock.monotonic() < ask_at:
             return answer
-        remember(
-            self._member_checks,
-            address,
-            (clock.monotonic() + WATCH_CHECK_S, answer),
-            REMEMBERED_MAX,
-        )
+        self._member_checks[address] = (clock.monotonic() + WATCH_CHECK_S, answer)
         request = {"key": _encode_key(""), "serializable": True}
         try:
             async with asyncio.timeout(WATCH_CHECK_S):
@@ -255,14 +240,10 @@ class EtcdStore:
     async def status(self, *, timeout_s: float) -> ConsensusStatus:
         return await self._members.status(timeout_s)
 
-    async def add_voter(self, address: str, *, timeout_s: float) -> None:
-        await self._members.change(add=address, remove=[], timeout_s=timeout_s)
-
-    async def replace_voter(self, old: str, new: str, *, timeout_s: float) -> None:
-        await self._members.change(add=new, remove=[old], timeout_s=timeout_s)
-
-    async def remove_voters(self, addresses: Sequence[str], *, timeout_s: float) -> None:
-        await self._members.change(add=None, remove=addresses, timeout_s=timeout_s)
+    async def change_voters(
+        self, *, add: str | None = None, remove: Sequence[str] = (), timeout_s: float
+    ) -> None:
+        await self._members.change(add=add, remove=remove, timeout_s=timeout_s)
 
     async def close(self) -> None:
         await self._endpoints.http.close()
@@ -270,9 +251,3 @@ class EtcdStore:
 
 def _encode_key(key: str) -> str:
     return b64encode(PREFIX + key.encode()).decode()
-
-
-def _outcome_unknown(key: str, why: str) -> OutcomeUnknown:
-    return OutcomeUnknown(
-        f"A write to {key!r} was not confirmed, and may take effect: read it back. {why}", key=key
-    )

@@ -1,4 +1,4 @@
-"""Chooses the store for a URL."""
+"""Opens the etcd store, whose extra may be missing."""
 
 from __future__ import annotations
 
@@ -12,10 +12,6 @@ from coordq.errors import InvalidURL
 def open_store(url: str | StoreURL) -> ConsensusStoreProtocol:
     """Returns the store at `url`, which connects on first use. Raises InvalidURL."""
     parsed = url if isinstance(url, StoreURL) else parse_store_url(url)
-    if parsed.kind == "quorum":
-        from coordq.engine.consensus.quorum_store import QuorumStore
-
-        return QuorumStore(parsed)
     if find_spec("httpx") is None:
         raise InvalidURL(f"{parsed} needs the package httpx: pip install 'coordq[etcd]'.")
     from coordq.engine.consensus.etcd_store import EtcdStore

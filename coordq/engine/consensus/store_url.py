@@ -1,12 +1,8 @@
-"""Parses the address of a consensus store.
+"""Parses the address of an etcd cluster: `etcd://[user:password@]host[:2379],host,host`.
 
-    etcd://[user:password@]host[:2379],host,host
-    quorum://[[user]:password@]host[:7379],host,host
+The password `***` stands for COORDQ_CONSENSUS_PASSWORD, so that a printed address can be used.
 
-A `quorum://` address without a password takes COORDQ_CONSENSUS_PASSWORD. So does any address with
-the password `***`, so that a printed address can be used as it is.
-
-`etcd+tls://` and `quorum+tls://` use TLS, and take the paths of PEM files under the names that a
+`etcd+tls://` uses TLS, and takes the paths of PEM files under the names that a
 `rediss://` URL has for them: `?ssl_ca_certs=...&ssl_certfile=...&ssl_keyfile=...`.
 """
 
@@ -17,18 +13,17 @@ import re
 import ssl
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal
+from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from coordq import settings
 from coordq.errors import InvalidURL
 
-StoreKind = Literal["etcd", "quorum"]
-DEFAULT_PORTS: Final = {"etcd": 2379, "quorum": 7379}
+DEFAULT_PORT: Final = 2379
 _TLS_FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _HIDDEN: Final = "***"
 _PORT_MAX: Final = 65535
-_SCHEME: Final = re.compile(r"(etcd|quorum)(\+tls)?://")
+_SCHEME: Final = re.compile(r"etcd(\+tls)?://")
 _ADDRESS: Final = re.compile(
     r"(\[[0-9a-f:.]+\]|[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*\.?)(?::([0-9]{1,5}))?"
 )
@@ -39,7 +34,6 @@ _ADDRESS_FORM: Final = "HOST, HOST:PORT or [IPV6]:PORT, with a port from 1 to 65
 class StoreURL:
     """A parsed address of a store."""
 
-    kind: StoreKind
     addresses: tuple[str, ...]
     """HOST:PORT of each voter; an IPv6 host is in brackets."""
     username: str = ""
@@ -48,22 +42,14 @@ class StoreURL:
     tls_files: dict[str, str] = field(default_factory=dict, hash=False)
 
     @property
-    def text(self) -> str:
-        """The URL with its password, for another process."""
-        return self._format(quote(self.password, safe=""))
-
-    @property
     def shown(self) -> str:
         """The URL with its password hidden."""
-        return self._format(_HIDDEN)
+        login = f"{quote(self.username, safe='')}:{_HIDDEN}@" if self.password else ""
+        query = f"?{urlencode(self.tls_files, safe='/')}" if self.tls_files else ""
+        return f"etcd{'+tls' if self.tls else ''}://{login}{','.join(self.addresses)}{query}"
 
     def __str__(self) -> str:
         return self.shown
-
-    def _format(self, password: str) -> str:
-        login = f"{quote(self.username, safe='')}:{password}@" if self.password else ""
-        query = f"?{urlencode(self.tls_files, safe='/')}" if self.tls_files else ""
-        return f"{self.kind}{'+tls' if self.tls else ''}://{login}{','.join(self.addresses)}{query}"
 
     def with_addresses(self, addresses: Iterable[str]) -> StoreURL:
         """Returns the same URL with other voters."""
@@ -90,25 +76,22 @@ def parse_store_url(text: object) -> StoreURL:
         raise _invalid(f"give text, not {type(text).__name__}")
     scheme = _SCHEME.match(text)
     if scheme is None:
-        raise _invalid("start it with etcd://, quorum://, etcd+tls:// or quorum+tls://")
-    kind: StoreKind = "etcd" if scheme[1] == "etcd" else "quorum"
+        raise _invalid("start it with etcd:// or etcd+tls://")
     login, _, rest = text[scheme.end() :].rpartition("@")
     hosts, _, query = rest.partition("?")
-    username, password = _parse_login(login, kind)
-    if password == _HIDDEN or (kind == "quorum" and not password):
+    username, password = _parse_login(login)
+    if password == _HIDDEN:
         password = settings.get("CONSENSUS_PASSWORD") or password
-    tls = bool(scheme[2])
-    url = StoreURL(
-        kind, _parse_hosts(hosts, kind), username, password, tls, _parse_query(query, tls=tls)
-    )
+    tls = bool(scheme[1])
+    url = StoreURL(_parse_hosts(hosts), username, password, tls, _parse_query(query, tls=tls))
     if url.tls_files:
         url.ssl_context()  # when connecting, a missing file would look like an outage
     return url
 
 
-def parse_address(text: str, kind: str) -> str:
-    """Returns HOST:PORT of one voter, with the default port of its kind. Raises InvalidURL."""
-    address = _normalize(text, kind)
+def parse_address(text: str) -> str:
+    """Returns HOST:PORT of one voter. Raises InvalidURL."""
+    address = _normalize(text)
     if address is None:
         shown = text.rpartition("@")[2]
         raise InvalidURL(f"{shown!r} is not the address of a voter: write only {_ADDRESS_FORM}.")
@@ -121,11 +104,11 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def _normalize(text: str, kind: str) -> str | None:
+def _normalize(text: str) -> str | None:
     match = _ADDRESS.fullmatch(text.strip().lower())
     if match is None:
         return None
-    host, port = match[1], int(match[2] or DEFAULT_PORTS[kind])
+    host, port = match[1], int(match[2] or DEFAULT_PORT)
     try:
         if host.startswith("["):
             host = f"[{ipaddress.IPv6Address(host[1:-1])}]"
@@ -136,24 +119,24 @@ def _normalize(text: str, kind: str) -> str | None:
     return f"{host}:{port}" if 0 < port <= _PORT_MAX else None
 
 
-def _parse_login(login: str, kind: str) -> tuple[str, str]:
+def _parse_login(login: str) -> tuple[str, str]:
     if re.search(r"[/?#]", login):
         raise _invalid("in a password or a path, write / ? # @ as %2F %3F %23 %40")
     username, _, password = login.partition(":")
-    if login and not (password and (username or kind == "quorum")):
+    if login and not (password and username):
         raise _invalid("write its login as USER:PASSWORD@")
     return unquote(username), unquote(password)
 
 
-def _parse_hosts(hosts: str, kind: str) -> tuple[str, ...]:
+def _parse_hosts(hosts: str) -> tuple[str, ...]:
     hosts = hosts.removesuffix("/")
     if not hosts:
-        raise _invalid(f"it names no host; write {kind}://a,b,c")
+        raise _invalid("it names no host; write etcd://a,b,c")
     if "/" in hosts:
-        raise _invalid(f"it takes no path, and its scheme only once; write {kind}://a,b,c")
+        raise _invalid("it takes no path, and its scheme only once; write etcd://a,b,c")
     addresses: list[str] = []
     for position, host in enumerate(hosts.split(","), 1):
-        address = _normalize(host, kind)
+        address = _normalize(host)
         if address is None:
             raise _invalid(f"write host number {position} as {_ADDRESS_FORM}")
         if address in addresses:
@@ -168,7 +151,7 @@ def _parse_query(query: str, *, tls: bool) -> dict[str, str]:
         if name not in _TLS_FILES:
             raise _invalid(f"its only parameters are {', '.join(_TLS_FILES)}")
         if not tls:
-            raise _invalid(f"{name} needs the scheme etcd+tls:// or quorum+tls://")
+            raise _invalid(f"{name} needs the scheme etcd+tls://")
         if not path:
             raise _invalid(f"{name} is empty")
     return files

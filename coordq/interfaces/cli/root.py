@@ -81,7 +81,7 @@ SECTIONS: Final[Sections] = {
         "plan": CommandSpec("state.plan", "Show and edit shared plans, and start their items."),
         "consensus": CommandSpec(
             "coordination.consensus",
-            "Run voters, and use the keys, logs and leaders of a consensus store.",
+            "Show and change the consensus store: its keys, logs, leaders and voters.",
         ),
         "gossip": CommandSpec(
             "coordination.gossip", "See who is alive and spread small messages, without Redis."

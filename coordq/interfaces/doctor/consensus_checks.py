@@ -1,18 +1,17 @@
-"""The checks of `coordq doctor` for a consensus store. They also run while Redis is down."""
+"""The checks of `coordq doctor` for etcd. They also run while Redis is down."""
 
 from __future__ import annotations
 
 import asyncio
 import ipaddress
 import socket
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from coordq.consensus.etcd_version import grade_etcd_version
-from coordq.consensus.store import ConsensusStatus, VoterStatus
+from coordq.consensus.store import ConsensusStatus
 from coordq.engine.consensus.open_store import open_store
-from coordq.engine.consensus.store_url import StoreURL, parse_store_url, split_address
-from coordq.engine.consensus.voter_info import read_voter_info
+from coordq.engine.consensus.store_url import split_address
 from coordq.errors import CoordqError
 from coordq.fleet.consensus_requirements import VOTERS_MAX, VOTERS_MIN
 from coordq.interfaces.doctor.finding import DoctorFinding, Grade, finding
@@ -22,32 +21,23 @@ TIMEOUT_S: Final = 3.0
 _UNFINISHED: Final = "Repeat the unfinished `coordq consensus add`, `replace` or `remove`"
 _ADVICE: Final[dict[str, tuple[Grade, str]]] = {
     "unreachable": ("warn", "Start it, or run: coordq consensus replace {0} NEW"),
-    "wrong-identity": ("bad", "Run: coordq consensus replace {0} {0}"),
+    "wrong-identity": ("bad", "Name only the members of one cluster"),
     "catching-up": ("warn", _UNFINISHED),
-    "unsafe": ("bad", "`coordq consensus up` runs a voter with the right settings"),
     "voting": ("warn", ""),
 }
 
 
-def check_consensus(address: str, queue_run_ids: Collection[str]) -> Iterator[DoctorFinding]:
-    """Checks the store at this address. queue_run_ids: of the servers that hold the queue."""
+def check_consensus(address: str) -> Iterator[DoctorFinding]:
+    """Checks the store at this address."""
     try:
-        url = parse_store_url(address)
-        status = asyncio.run(_read_status(url))
+        status = asyncio.run(_read_status(address))
     except CoordqError as error:
         yield finding("consensus", "bad", str(error), code=error.code)
         return
     yield from check_status(status)
-    if url.kind == "quorum":
-        if set(url.addresses) != {voter.address for voter in status.voters}:
-            message = f"the voters are not those in the address; give all processes {status.url}"
-            yield finding("consensus-url", "warn", message)
-        for voter in status.voters:
-            if voter.state != "unreachable":
-                yield from _check_server(url, voter, queue_run_ids)
 
 
-async def _read_status(url: StoreURL) -> ConsensusStatus:
+async def _read_status(url: str) -> ConsensusStatus:
     store = open_store(url)
     try:
         return await store.status(timeout_s=TIMEOUT_S)
@@ -77,11 +67,10 @@ def check_status(status: ConsensusStatus) -> Iterator[DoctorFinding]:
                 "development; in production give each voter its own machine"
             )
             yield finding("voter-hosts", "warn", message, addresses=addresses)
-    if status.kind == "etcd":
-        for version in sorted({voter.version for voter in status.voters} - {""}):
-            level, message = grade_etcd_version(version)
-            grade: Grade = "bad" if level == "refuse" else level
-            yield finding("etcd-version", grade, message, version=version)
+    for version in sorted({voter.version for voter in status.voters} - {""}):
+        level, message = grade_etcd_version(version)
+        grade: Grade = "bad" if level == "refuse" else level
+        yield finding("etcd-version", grade, message, version=version)
 
 
 def check_majority(status: ConsensusStatus) -> DoctorFinding:
@@ -101,36 +90,12 @@ def check_voters(status: ConsensusStatus) -> Iterator[DoctorFinding]:
         if voter.state == "voting" and not voter.problem:
             continue
         grade, advice = _ADVICE[voter.state]
-        if voter.state == "wrong-identity" and status.kind == "etcd":
-            advice = "Name only the members of one cluster"
-        elif voter.state == "wrong-identity" and not any(one.id for one in status.voters):
-            advice = "If this is a new store, run: coordq consensus init"
-        elif voter.state == "unreachable" and not status.has_majority:
+        if voter.state == "unreachable" and not status.has_majority:
             advice = "Check its address, or start it with its data"
-        elif voter.state == "wrong-identity" and not status.has_majority:
-            advice = "Only a majority can replace it. If most disks are lost, make a new store"
         problem = voter.problem.removeprefix(f"{voter.address}: ").rstrip(".")
         problem = problem and f": {problem}"
         message = f"{voter.address} ({voter.state}){problem}. {advice.format(voter.address)}"
         yield finding("voter", grade, message.strip(), address=voter.address, state=voter.state)
-
-
-def _check_server(
-    url: StoreURL, voter: VoterStatus, queue_run_ids: Collection[str]
-) -> Iterator[DoctorFinding]:
-    info = read_voter_info(url, voter.address, timeout_s=TIMEOUT_S)
-    if str(info.get("run_id")) in queue_run_ids:
-        message = (
-            f"{voter.address} is also the Redis of the queue, whose failover or restore would "
-            f"undo votes. Run: coordq consensus replace {voter.address} NEW"
-        )
-        yield finding("voter-is-queue", "bad", message, address=voter.address)
-    if info.get("connected_slaves"):
-        message = (
-            f"{voter.address} has a replica, which has its identity but may lack its latest "
-            "votes. Delete the replica, and never promote it"
-        )
-        yield finding("voter-replicas", "bad", message, address=voter.address)
 
 
 def _host_of(address: str) -> str:

@@ -52,7 +52,7 @@ def run_checks(
         client = connect()
     except CoordqError as error:
         yield finding("connection", "bad", str(error), code=error.code)
-        yield from _check_consensus(consensus, None)
+        yield from _check_consensus(consensus)
         return
     with client:
         duration = format_duration((monotonic() - start) * 1000)
@@ -63,7 +63,7 @@ def run_checks(
                 yield from check(client)
             except CoordqError as error:
                 yield finding(name, "bad", f"the check failed: {error}", code=error.code)
-        yield from _check_consensus(consensus, client)
+        yield from _check_consensus(consensus)
         yield from _check_mode(consensus, client)
 
 
@@ -83,18 +83,11 @@ def _check_mode(url: str | None, client: Client) -> Iterator[DoctorFinding]:
     yield finding("mode", "info", CONSENSUS_MODE if url or bound else LEASE_MODE)
 
 
-def _check_consensus(url: str | None, client: Client | None) -> Iterator[DoctorFinding]:
-    if url is None:
-        return
-    from coordq.engine.schema import read_info
-    from coordq.interfaces.doctor.consensus_checks import check_consensus
+def _check_consensus(url: str | None) -> Iterator[DoctorFinding]:
+    if url is not None:
+        from coordq.interfaces.doctor.consensus_checks import check_consensus
 
-    run_ids = set()
-    if client is not None:
-        with suppress(CoordqError):  # the checks of Redis have reported it
-            for shard in range(client.engine.shards):
-                run_ids.add(read_info(client.engine.execute(shard, "INFO")).get("run_id", "?"))
-    yield from check_consensus(url, run_ids)
+        yield from check_consensus(url)
 
 
 # -- Redis -----------------------------------------------------------------------------------------

@@ -73,7 +73,7 @@ async def _run_until_signal(
 async def _run_judge(settings: JudgeSettings, key_file: Path, agents: Sequence[Agent]) -> None:
     key, namespace = read_key(key_file), settings.address.namespace
     async with AsyncExitStack() as stack:
-        consensus = AsyncConsensusAPI(settings.consensus, namespace)
+        consensus = AsyncConsensusAPI(settings.consensus, settings.address)
         stack.push_async_callback(consensus.close)
         read_list = partial(
             AsyncJudgesAPI(consensus, namespace).list,

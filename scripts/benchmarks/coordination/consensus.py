@@ -1,4 +1,4 @@
-"""`quorum://` beside etcd, through the same client, with the same load and the same faults."""
+"""How fast coordq commits through etcd, and how long it pauses when the leader of etcd fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from typing import Final
 
 import coordq
 from benchmarks.coordination import store_faults
-from benchmarks.coordination.store_faults import FAULTS, Cluster
+from benchmarks.coordination.etcd_cluster import EtcdCluster
+from benchmarks.coordination.store_faults import FAULTS
 from benchmarks.processes import wait_until
 from coordq import clock
 from coordq.errors import OutcomeUnknown
@@ -45,7 +46,7 @@ def measure_speed(url: str, calls: int) -> dict[str, float]:
     }
 
 
-def measure_pauses(cluster: Cluster, faults: Sequence[str], fault_s: float) -> dict[str, float]:
+def measure_pauses(cluster: EtcdCluster, faults: Sequence[str], fault_s: float) -> dict[str, float]:
     """Writers count up one register while one voter at a time fails and returns.
 
     A pause is a time in which no write was acknowledged. A fault, and the time after it, each last
@@ -70,10 +71,9 @@ def measure_pauses(cluster: Cluster, faults: Sequence[str], fault_s: float) -> d
         try:
             writers = [threads.submit(write) for _ in range(WRITERS)]
             keep_writing()
-            for turn, fault in enumerate(faults):
+            for fault in faults:
                 start = clock.monotonic()
-                victim = store_faults.choose_victim(cluster, turn + turn // len(FAULTS))
-                with store_faults.failed_voter(cluster, victim, fault):
+                with store_faults.failed_voter(cluster, cluster.leader(), fault):
                     keep_writing()
                 keep_writing()
                 windows.append((fault, start, clock.monotonic()))
@@ -107,20 +107,16 @@ def count_lost(counts: Sequence[int], final: int) -> int:
 def consensus(
     *, calls: int = 300, faults: Sequence[str] = FAULTS * 2, fault_s: float = 1.0
 ) -> dict[str, float]:
-    """Measures one store after the other."""
+    """Measures the speed, and then the pauses."""
     print(
         f"consensus: sync client on loopback, values of {len(VALUE)} B, {calls} compare-and-sets "
         f"and {calls} batches of {BATCH} in a row; then {WRITERS} writers on one register through "
-        f"proxies, with {len(faults)} faults of one voter (of etcd: its leader); a pause "
+        f"proxies, with {len(faults)} faults of the leader of etcd; a pause "
         "includes the retries of coordq's client"
     )
-    figures: dict[str, float] = {}
-    for kind in store_faults.store_kinds():
-        with store_faults.start_store(kind) as cluster:
-            print(f"consensus, {kind}: {store_faults.describe_store(cluster)}")
-            measured = measure_speed(cluster.url, calls)
-        with store_faults.start_store(kind, proxied=True) as cluster:
-            measured |= measure_pauses(cluster, faults, fault_s)
-        figures |= {f"consensus, {kind}: {name}": value for name, value in measured.items()}
-    ours, etcd = (figures[f"consensus, {kind}: longest pause, ms"] for kind in ("quorum", "etcd"))
-    return figures | {"consensus: longest pause, quorum : etcd": ours / etcd}
+    with store_faults.start_store() as cluster:
+        print(f"consensus, etcd: {store_faults.describe_store(cluster)}")
+        measured = measure_speed(cluster.url, calls)
+    with store_faults.start_store(proxied=True) as cluster:
+        measured |= measure_pauses(cluster, faults, fault_s)
+    return {f"consensus, etcd: {name}": value for name, value in measured.items()}

@@ -13,7 +13,6 @@ import os
 import random
 import signal
 import sys
-import threading
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
@@ -25,8 +24,9 @@ from typing import Final
 
 import coordq
 from benchmarks.coordination import store_faults
+from benchmarks.coordination.etcd_cluster import EtcdCluster
 from benchmarks.coordination.ports import reserve_ports
-from benchmarks.coordination.store_faults import FAULTS, Cluster
+from benchmarks.coordination.store_faults import FAULTS
 from benchmarks.coordination.voter_proxy import VoterProxy
 from benchmarks.processes import ProcessGroup, wait_until
 from coordq import clock
@@ -62,7 +62,9 @@ def count_overlaps(terms: Iterable[ObservedTerm]) -> int:
 class CandidateProcess:
     """A candidate with its own proxies to the voters. It ends with `stack`."""
 
-    def __init__(self, number: int, cluster: Cluster, stack: ExitStack, **options: object) -> None:
+    def __init__(
+        self, number: int, cluster: EtcdCluster, stack: ExitStack, **options: object
+    ) -> None:
         self._number = number
         targets = [int(address.rpartition(":")[2]) for address in cluster.addresses]
         ports = dict(zip(targets, reserve_ports(len(targets), stack), strict=True))
@@ -118,7 +120,9 @@ class CandidateProcess:
 class ElectionRun:
     """Candidates on one store, and what was measured in their rounds. It ends with `stack`."""
 
-    def __init__(self, cluster: Cluster, stack: ExitStack, *, ignores_lease: bool = False) -> None:
+    def __init__(
+        self, cluster: EtcdCluster, stack: ExitStack, *, ignores_lease: bool = False
+    ) -> None:
         self._cluster = cluster
         self._probe = stack.enter_context(coordq.connect_consensus(cluster.url, timeout=60))
         self._candidates = [
@@ -138,7 +142,7 @@ class ElectionRun:
     def run_round(self, leader_fault: str, voter_fault: str | None) -> None:
         """Lets the leader fail, and perhaps a voter, until another candidate leads."""
         self._probe.set("probe", 0)
-        victim = store_faults.choose_victim(self._cluster, self._random.randrange(3))
+        victim = self._cluster.leader()
         time.sleep(self._random.uniform(0, LEASE_S / 2))  # at any moment between two renewals
         old = wait_until(self.terms, "a leader")[-1]
         pause = 0.0
@@ -194,26 +198,15 @@ class ElectionRun:
 
 
 def elections(rounds: tuple[Round, ...] = ROUNDS) -> dict[str, float]:
-    """Runs the rounds on both stores at the same time: most of a round is waiting."""
-    interrupted = threading.Event()
-
-    def measure(kind: str) -> dict[str, float]:
-        with store_faults.start_store(kind, proxied=True) as cluster, ExitStack() as stack:
-            print(f"elections, {kind}: {store_faults.describe_store(cluster)}")
-            run = ElectionRun(cluster, stack)
-            for faults in rounds:
-                if not interrupted.is_set():
-                    run.run_round(*faults)
-            return {f"elections, {kind}, {name}": value for name, value in run.figures().items()}
-
+    """Runs the rounds, and returns their figures."""
     print(
         f"elections: {CANDIDATES} candidate processes, lease {LEASE_S:g} s, through proxies on "
-        f"loopback, both stores at once; in {sum(bool(voter) for _, voter in rounds)} of "
-        f"{len(rounds)} rounds a voter fails too (of etcd: its leader)"
+        f"loopback; in {sum(bool(voter) for _, voter in rounds)} of "
+        f"{len(rounds)} rounds the leader of etcd fails too"
     )
-    with ThreadPoolExecutor() as threads:
-        try:
-            results = threads.map(measure, store_faults.store_kinds())
-            return {name: value for figures in results for name, value in figures.items()}
-        finally:
-            interrupted.set()
+    with store_faults.start_store(proxied=True) as cluster, ExitStack() as stack:
+        print(f"elections, etcd: {store_faults.describe_store(cluster)}")
+        run = ElectionRun(cluster, stack)
+        for faults in rounds:
+            run.run_round(*faults)
+        return {f"elections, etcd, {name}": value for name, value in run.figures().items()}

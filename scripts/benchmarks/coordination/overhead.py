@@ -13,7 +13,6 @@ from typing import Final
 import coordq
 from benchmarks.coordination.etcd_cluster import EtcdCluster
 from benchmarks.coordination.judge_group import JudgeGroup
-from benchmarks.coordination.voter_cluster import VoterCluster
 from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.redis_server import BenchmarkServer
 from benchmarks.tasks import Figures
@@ -35,11 +34,11 @@ overhead: each agent takes {steps} steps in a row. In a step it waits {work_s:g}
 and shares a result of a few bytes. Starts are spread evenly over one step, after a warm-up.
   none          shares nothing: the error of the measurement
   queue         the step is a task on a worker, with a supervisor in lease mode
-  quorum, etcd  commits the result to its own register, on 3 voters that sync to disk
+  etcd          commits the result to its own register, on 3 voters that sync to disk
   gossip        puts it into its member's metadata, and does not wait until the others know;
                 5 agents share a member, as on a worker, but there are at least 5 members
-  hybrid        as gossip, but every fifth agent first commits as in quorum
-  hierarchical  as quorum, in two groups; every fifth agent then also commits in a top group
+  hybrid        as gossip, but every fifth agent first commits as in etcd
+  hierarchical  as etcd, in two groups; every fifth agent then also commits in a top group
   verdicts      the step is a task that 4 judges each run and sign; the agent verifies that
 % of time: all that a step takes beyond its work. CPU: of all processes, their idle cost included.
 Not shown: a network, faults, writers of one register, the fourfold work of judges. Agents are
@@ -114,9 +113,7 @@ class GossipMembers:
         await asyncio.gather(*(asyncio.to_thread(node.close) for node, _ in self._members))
 
 
-async def _connect(
-    stack: AsyncExitStack, cluster: VoterCluster | EtcdCluster
-) -> AsyncConsensusGroup:
+async def _connect(stack: AsyncExitStack, cluster: EtcdCluster) -> AsyncConsensusGroup:
     stack.enter_context(cluster)
     return await stack.enter_async_context(
         coordq.connect_consensus_async(cluster.url, timeout=TIMEOUT_S)
@@ -146,8 +143,8 @@ async def _tasks(stack: AsyncExitStack, url: str, quorum: Quorum | None) -> Stra
 
 async def _sharing(
     stack: AsyncExitStack,
-    *clusters: VoterCluster | EtcdCluster,
-    top: VoterCluster | None = None,
+    *clusters: EtcdCluster,
+    top: None = None,
     gossip: GossipMembers | None = None,
 ) -> Strategy:
     """Each agent commits in one of `clusters`, and every fifth in `top`; then it gossips."""
@@ -173,12 +170,11 @@ async def _sharing(
 STRATEGIES: Final[dict[str, Callable[[AsyncExitStack, str], Awaitable[Strategy]]]] = {
     "none": lambda stack, _: _sharing(stack),
     "queue": lambda stack, url: _tasks(stack, url, None),
-    "quorum": lambda stack, _: _sharing(stack, VoterCluster()),
     "etcd": lambda stack, _: _sharing(stack, EtcdCluster()),
     "gossip": lambda stack, _: _sharing(stack, gossip=GossipMembers(stack)),
-    "hybrid": lambda stack, _: _sharing(stack, top=VoterCluster(), gossip=GossipMembers(stack)),
+    "hybrid": lambda stack, _: _sharing(stack, top=EtcdCluster(), gossip=GossipMembers(stack)),
     "hierarchical": lambda stack, _: _sharing(
-        stack, VoterCluster(), VoterCluster(), top=VoterCluster()
+        stack, EtcdCluster(), EtcdCluster(), top=EtcdCluster()
     ),
     "verdicts": lambda stack, url: _tasks(stack, url, Quorum()),
 }

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-import sys
 from contextlib import suppress
 from typing import Any
 
@@ -16,23 +14,13 @@ Places = dict[int, ServerPlacement]
 """By port. The network is private, so all ports are free."""
 
 
-def start_voters(kind: str, network: SplitNetwork, processes: ProcessGroup) -> str:
+def start_voters(network: SplitNetwork, processes: ProcessGroup) -> str:
     """Starts a store that all later processes of the group use; returns its address."""
     places = {7380: network.a, 7382: network.b, 7384: network.b}
-    url = f"{kind}://" + ",".join(f"{place.host}:{port}" for port, place in places.items())
+    url = "etcd://" + ",".join(f"{place.host}:{port}" for port, place in places.items())
     processes.env["COORDQ_CONSENSUS"] = url
-    (_start_etcd if kind == "etcd" else _start_quorum)(places, processes)
+    _start_etcd(places, processes)
     return url
-
-
-def _start_quorum(places: Places, processes: ProcessGroup) -> None:
-    processes.env["COORDQ_CONSENSUS_PASSWORD"] = secrets.token_hex(16)
-    command = [sys.executable, "-m", "coordq", "consensus"]
-    for port, place in places.items():
-        words = ["up", f"--bind={place.host}:{port}", f"--data-dir={processes.folder}/voter-{port}"]
-        processes.start(f"voter-{port}", [*command, *words], prefix=place.prefix)
-    init = processes.start("init", [*command, "init", "--json"], prefix=place.prefix)
-    wait_until(lambda: '"voters":' in init.log.read_text(), "the voters form a store")
 
 
 def _start_etcd(places: Places, processes: ProcessGroup) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import coordq
-from benchmarks.coordination.voter_cluster import VoterCluster
+from benchmarks.coordination.etcd_cluster import EtcdCluster
 from chaos.planted_bugs import copy_code_with_bug
 from chaos.settings import ChaosSettings
 from chaos.system import process_tree
@@ -122,7 +122,7 @@ class SystemUnderTest:
         self._stack = ExitStack()
         self._env = process_tree.environment()
         self.redis: RedisSetup
-        self.voters = VoterCluster(proxied=True)
+        self.voters: EtcdCluster
         self.proxy: ProxyClient
         self.client: coordq.Client
 
@@ -154,7 +154,7 @@ class SystemUnderTest:
             BURST_TOPIC, max_entries=BURST_CAPACITY, max_bytes=1024 * 1024
         )
         if settings.consensus:
-            self._stack.enter_context(self.voters)
+            self.voters = self._stack.enter_context(EtcdCluster(proxied=True, election_ms=500))
         self._stack.callback(self._kill_all)
         if settings.bug:
             self._env = process_tree.environment(**copy_code_with_bug(settings.bug, folder / "bug"))

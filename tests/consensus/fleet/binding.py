@@ -8,7 +8,7 @@ from coordq.engine.call import Call
 from coordq.fleet.election import LeaderCandidate
 from coordq.fleet.store_binding import confirm_leader, register_candidate
 
-URL = "quorum://a,b,c"
+URL = "etcd://a,b,c"
 
 
 def confirmation(

@@ -8,6 +8,7 @@ import pytest
 
 from chaos.run import run_chaos
 from chaos.settings import ChaosSettings
+from tests.consensus.stores import require_etcd
 from tests.forms import FULL
 
 OF_VOTERS = ("kill-voter", "stop-voter", "cut-voter", "stop-majority")
@@ -21,6 +22,7 @@ OF_LEADERS = ("kill-supervisor", "stop-supervisor", "cut-supervisor", "stale-lea
 @pytest.mark.skipif(not FULL, reason="runs with FULL_SUITES=1")
 def test_nothing_is_lost_while_voters_and_leaders_fail(tmp_path: Path) -> None:
     """Epochs only grow, and all work ends although the fleet is read-only for a while."""
+    require_etcd()
     kinds = OF_VOTERS + OF_LEADERS
     settings = ChaosSettings(
         tasks=1000, faults=14, duration_s=35, consensus=True, only=kinds, folder=tmp_path / "run"

@@ -29,8 +29,6 @@ from tests.runtime.supervisor_process import SupervisorProcess
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos]
-STORES = ["quorum", "etcd"] if FULL else ["quorum"]
-on_stores = pytest.mark.parametrize("store_kind", STORES, indirect=True)
 long_form = pytest.mark.skipif(not FULL, reason="runs with FULL_SUITES=1")
 LEASE_S = 2.0
 
@@ -48,16 +46,16 @@ def wait_for_leader(client: Client, supervisor: SupervisorProcess, *, above: int
 
 
 def test_a_fleet_moves_to_a_store_and_back(
-    new_supervisor: NewSupervisor, redis_url: str, namespace: str, store_url: str
+    new_supervisor: NewSupervisor, redis_url: str, namespace: str, etcd_url: str
 ) -> None:
     """The store's leader replaces that of lease mode, which says why it cannot lead."""
     with connect(f"{redis_url}?shards=2", namespace=namespace) as client:
         without = new_supervisor()
-        elected = new_supervisor(consensus=store_url)
+        elected = new_supervisor(consensus=etcd_url)
         wait_for_leader(client, elected)
 
-        without.wait_for(f"cannot lead: The consensus store {store_url} elects the leaders")
-        assert client.fleet.status().consensus == store_url
+        without.wait_for(f"cannot lead: The consensus store {etcd_url} elects the leaders")
+        assert client.fleet.status().consensus == etcd_url
         problem = f"{without.name} (wrong-consensus-store)"
         wait_until(lambda: problem in next(check_supervisors(client)).message, what="doctor")
         assert elected.stop() == 0
@@ -70,15 +68,14 @@ def test_a_fleet_moves_to_a_store_and_back(
         without.wait_until_it_leads(times=2)
 
 
-@on_stores
 def test_a_leader_without_redis_gives_way(
-    new_supervisor: NewSupervisor, proxy: LossyProxy, redis_url: str, namespace: str, store_url: str
+    new_supervisor: NewSupervisor, proxy: LossyProxy, redis_url: str, namespace: str, etcd_url: str
 ) -> None:
     """It could renew its lease in the store for ever. The next one refills an emptied Redis."""
-    with connect(redis_url, namespace=namespace, consensus=store_url) as client:
-        first = new_supervisor(proxy.url, consensus=store_url, lease_s=LEASE_S)
+    with connect(redis_url, namespace=namespace, consensus=etcd_url) as client:
+        first = new_supervisor(proxy.url, consensus=etcd_url, lease_s=LEASE_S)
         wait_for_leader(client, first)
-        second = new_supervisor(consensus=store_url)
+        second = new_supervisor(consensus=etcd_url)
         client.fleet.set_expected_size(4)
 
         proxy.stall()
@@ -91,19 +88,18 @@ def test_a_leader_without_redis_gives_way(
         wait_for_leader(client, first)
 
 
-@on_stores
 def test_no_write_of_an_old_epoch_is_visible_after_a_failover(
-    new_supervisor: NewSupervisor, server_binary: Path, namespace: str, store_url: str
+    new_supervisor: NewSupervisor, server_binary: Path, namespace: str, etcd_url: str
 ) -> None:
     """The promoted replica has missed an election and a change, and the old leader wakes up."""
     with (
         replicas.SentinelGroup(server_binary) as group,
-        connect(group.url, namespace=namespace, consensus=store_url) as client,
+        connect(group.url, namespace=namespace, consensus=etcd_url) as client,
     ):
-        old = new_supervisor(group.url, consensus=store_url, lease_s=LEASE_S)
+        old = new_supervisor(group.url, consensus=etcd_url, lease_s=LEASE_S)
         wait_for_leader(client, old)
         wait_until(lambda: group.replica.ask("KEYS", "*store-binding"), what="the binding")
-        new = new_supervisor(group.url, consensus=store_url)
+        new = new_supervisor(group.url, consensus=etcd_url)
         replicas.cut(group.master)
         old.signal(signal.SIGSTOP)
         missed = wait_for_leader(client, new)
@@ -122,7 +118,6 @@ def test_no_write_of_an_old_epoch_is_visible_after_a_failover(
         assert epochs == sorted(epochs)
 
 
-@on_stores
 def test_without_a_majority_the_fleet_is_read_only_until_it_is_back(
     new_supervisor: NewSupervisor, new_cluster: Callable[..., Any], redis_url: str, namespace: str
 ) -> None:
@@ -152,9 +147,8 @@ def test_without_a_majority_the_fleet_is_read_only_until_it_is_back(
         assert client.topology.get().version == 0
 
 
-@on_stores
 def test_the_leader_adapts_a_topology_through_the_store(
-    new_supervisor: NewSupervisor, redis_url: str, namespace: str, store_url: str
+    new_supervisor: NewSupervisor, redis_url: str, namespace: str, etcd_url: str
 ) -> None:
     """Redis would refuse a direct change, even the leader's."""
     with connect(redis_url, namespace=namespace) as client:
@@ -162,7 +156,7 @@ def test_the_leader_adapts_a_topology_through_the_store(
             client.agents.register(name, ttl=600)
         client.topology.set("auto", ["a", "b"])
 
-        new_supervisor(consensus=store_url)
+        new_supervisor(consensus=etcd_url)
 
         wait_until(lambda: client.topology.get().set_by == "supervisor", what="a new member")
 
@@ -172,7 +166,7 @@ def test_a_side_without_a_supervisor_is_read_only_too(
 ) -> None:
     """A worker does it, even one that was started during the partition."""
     unreachable = ",".join(f"127.0.0.1:{port}" for port in (1, 2, 3))
-    monkeypatch.setenv("COORDQ_CONSENSUS", f"quorum://{unreachable}")
+    monkeypatch.setenv("COORDQ_CONSENSUS", f"etcd://{unreachable}")
     with connect(redis_url, namespace=namespace) as client:
         client.engine.run(confirmation(client, 1))
         expire_leader(client)
@@ -182,14 +176,13 @@ def test_a_side_without_a_supervisor_is_read_only_too(
         assert client.fleet.status().to_json()["read_only"]["by"] == "voters"
 
 
-@on_stores
 def test_the_fleet_file_names_the_store(
-    new_spawner: NewSpawner, redis_url: str, namespace: str, store_url: str
+    new_spawner: NewSpawner, redis_url: str, namespace: str, etcd_url: str
 ) -> None:
     """Its supervisor uses it. When that is ended on purpose, the spawner promotes due tasks."""
     with connect(redis_url, namespace=namespace) as client:
-        new_spawner(f'consensus = "{store_url}"\n[supervisor]\n{GROUP}workers = 0\n')
-        wait_until(lambda: client.fleet.status().consensus == store_url, what="an election")
+        new_spawner(f'consensus = "{etcd_url}"\n[supervisor]\n{GROUP}workers = 0\n')
+        wait_until(lambda: client.fleet.status().consensus == etcd_url, what="an election")
 
         drain = {"do": "drain", "group": "supervisor"}
         send_fleet_command(client.engine, drain, fleet="", timeout_s=60, on_progress=print)
@@ -200,7 +193,6 @@ def test_the_fleet_file_names_the_store(
         assert client.fleet.status().read_only is None
 
 
-@on_stores
 @long_form
 @pytest.mark.timeout(600)
 def test_the_fleet_follows_when_all_voters_are_replaced(
@@ -231,15 +223,14 @@ def test_the_fleet_follows_when_all_voters_are_replaced(
         wait_until(lambda: client.engine.run(get_binding()).has_majority, what="the worker")
 
 
-@on_stores
 @long_form
 def test_a_leader_binds_all_shards_of_a_cluster(
-    new_supervisor: NewSupervisor, cluster: Cluster, namespace: str, store_url: str
+    new_supervisor: NewSupervisor, cluster: Cluster, namespace: str, etcd_url: str
 ) -> None:
     """Each has its own server, and a failover of one of them makes a new term for all."""
     url = f"{cluster.url}?shards=4"
-    with connect(url, namespace=namespace, consensus=store_url) as client:
-        supervisor = new_supervisor(url, consensus=store_url, lease_s=30)
+    with connect(url, namespace=namespace, consensus=etcd_url) as client:
+        supervisor = new_supervisor(url, consensus=etcd_url, lease_s=30)
         first = wait_for_leader(client, supervisor)
         client.topology.set("ring", ["a", "b", "c"])
         client.engine.execute(3, "SET", keys.epoch_server(keys.root(namespace, 3)), "another")

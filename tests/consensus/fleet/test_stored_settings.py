@@ -42,9 +42,9 @@ def settings(client: Client) -> tuple[Any, ...]:
 
 
 @pytest.fixture
-def client(redis_url: str, namespace: str, store_url: str) -> Iterator[Client]:
+def client(redis_url: str, namespace: str, etcd_url: str) -> Iterator[Client]:
     """A client of a fleet that had settings in lease mode, and then got a leader from the store."""
-    with connect(redis_url, namespace=namespace, consensus=store_url) as client:
+    with connect(redis_url, namespace=namespace, consensus=etcd_url) as client:
         client.topology.set("ring", NAMES)
         client.fleet.set_expected_size(5)
         client.agents.register("ann")
@@ -186,7 +186,6 @@ def test_a_committed_change_is_not_reported_as_refused(client: Client) -> None:
     assert settings(client) == ("ring", 1, 7, 2)
 
 
-@pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
 def test_a_damaged_number_of_the_binding_blocks_no_change(client: Client) -> None:
     """Lua compared what it could not return, so each copy was refused."""
     binding = keys.store_binding(keys.root(client.namespace, 0))

@@ -34,7 +34,8 @@ def test_lost_increments_are_counted() -> None:
 
 def test_a_leader_that_ignores_its_lease_is_caught() -> None:
     """The planted bug acts on after it was frozen and replaced."""
-    with start_store("quorum") as cluster, ExitStack() as stack:
+    require_etcd()
+    with start_store() as cluster, ExitStack() as stack:
         run = ElectionRun(cluster, stack, ignores_lease=True)
         run.run_round("stop", None)
 
@@ -49,14 +50,14 @@ def test_elections_print_a_figure_for_each_goal() -> None:
     figures = elections((("cut", None), ("kill", "stop"), *more))
 
     assert {name for name in GOALS if name.startswith("elections")} <= set(figures)
-    assert [value for name, value in figures.items() if "overlapping" in name] == [0, 0]
+    assert [value for name, value in figures.items() if "overlapping" in name] == [0]
 
 
 @pytest.mark.slow
-def test_the_comparison_prints_a_figure_for_each_goal() -> None:
-    """Neither store loses a write."""
+def test_the_benchmark_of_etcd_prints_a_figure_for_each_goal() -> None:
+    """No write is lost."""
     require_etcd()
     figures = consensus(calls=3, faults=FAULTS if FULL else ["cut"], fault_s=0)
 
     assert {name for name in GOALS if name.startswith("consensus")} <= set(figures)
-    assert [value for name, value in figures.items() if "lost" in name] == [0, 0]
+    assert [value for name, value in figures.items() if "lost" in name] == [0]

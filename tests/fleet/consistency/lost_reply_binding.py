@@ -82,3 +82,25 @@ def copy_overrides(shard: ShardClient) -> tuple[Call[Any], Check]:
     shard.run(stored_settings.copy_settings("s", 1, StoredSettings()))
     call = stored_settings.copy_overrides(1, SETTINGS, ["ann"], last=True)
     return call, has_events(shard, "agent-registered", "agent-updated")
+
+
+@case
+def compare_and_set(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The register has one more version."""
+
+    def check(reply: Any) -> None:
+        assert reply == [b"", b"data"]
+        assert shard.execute("HGET", shard.key("register:k"), "version") == b"1"
+
+    return Call("consensus/compare_and_set", 0, (0, "k", 0, "data"), list), check
+
+
+@case
+def read_register(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It changes nothing."""
+    shard.execute("HSET", shard.key("register:k"), "version", 1, "data", "data")
+
+    def check(reply: Any) -> None:
+        assert reply == [b"", b"data"]
+
+    return Call("consensus/read_register", 0, (0, "k", 0), list), check

@@ -29,7 +29,7 @@ def running(*words: str) -> Iterator[IO[str]]:
 
 @contextmanager
 def local_voters() -> Iterator[tuple[str, list[int]]]:
-    """Runs three new voters until the block ends, and gives their address and process ids."""
+    """Runs three etcd members until the block ends, and gives their address and process ids."""
     with (
         tempfile.TemporaryDirectory() as folder,
         running("consensus", "dev", "--port=0", f"--data-dir={folder}", "--json") as output,

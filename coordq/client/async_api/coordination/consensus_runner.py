@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 
 from coordq.client.async_api.loop_runner import AsyncLoopRunner
 from coordq.client.consensus.store_connections import StoreConnections
-from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.loop_local import LoopLocal
+from coordq.engine.redis_url import RedisURL
 
 R = TypeVar("R")
 
@@ -16,9 +16,9 @@ R = TypeVar("R")
 class AsyncConsensusRunner:
     """Gives each call the connections of the event loop that it runs on."""
 
-    def __init__(self, open_store: Callable[[str], ConsensusStoreProtocol]) -> None:
+    def __init__(self, redis: RedisURL) -> None:
         self._loop = AsyncLoopRunner()
-        self._connections = LoopLocal(lambda: StoreConnections(open_store))
+        self._connections = LoopLocal(lambda: StoreConnections(redis))
 
     async def run(self, work: Callable[[StoreConnections], Coroutine[Any, Any, R]]) -> R:
         """Returns the result of `work`. Raises ClientClosed."""

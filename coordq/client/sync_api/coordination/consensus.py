@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from datetime import timedelta
@@ -17,7 +17,7 @@ from coordq.client.consensus.configured_url import configured_url
 from coordq.client.consensus.election import Election, LeaderLease
 from coordq.client.consensus.register_scope import ConflictRetries, internal_prefix
 from coordq.client.consensus.registry import ReplicatedRegistry
-from coordq.client.consensus.store_connections import ScopeAddress, StoreConnections
+from coordq.client.consensus.store_connections import OWN_REDIS, ScopeAddress, StoreConnections
 from coordq.client.sync_api.concurrency import sleep
 from coordq.client.sync_api.coordination.consensus_log import ConsensusLog
 from coordq.client.sync_api.coordination.consensus_runner import ConsensusRunner
@@ -25,8 +25,7 @@ from coordq.client.sync_api.coordination.leader_term import LeaderTerm
 from coordq.consensus.election import LeaderInfo
 from coordq.consensus.registry import RegistryEntry
 from coordq.consensus.store import ConsensusStatus, ConsensusStoreProtocol, VoterStatus
-from coordq.engine.consensus.open_store import open_store
-from coordq.engine.redis_url import parse
+from coordq.engine.redis_url import RedisURL, parse
 from coordq.errors import ClientClosed, Conflict, InvalidOption
 from coordq.names import check_name
 from coordq.number_validation import whole
@@ -35,10 +34,11 @@ R = TypeVar("R")
 
 
 class ConsensusGroup:
-    """Elections, keys and logs with names of their own. None of them uses the queue's Redis.
+    """Elections, keys and logs with names of their own.
 
-    Each call may raise NoConsensusStore, and NoMajority, after which nothing was changed. A write
-    may raise OutcomeUnknown: it takes effect once or never.
+    Each call may raise NoMajority, after which nothing was changed. A write may raise
+    OutcomeUnknown: it takes effect once or never. Without etcd the store is the namespace's Redis,
+    and calls raise UnsafeServer unless that is a single server with an append-only file.
     """
 
     def __init__(self, runner: ConsensusRunner, address: ScopeAddress) -> None:
@@ -55,7 +55,7 @@ class ConsensusGroup:
     def group(self, name: str, *, consensus: str | None = None) -> ConsensusGroup:
         """Returns a group within this one, with its own elections, keys and logs.
 
-        consensus: the URL of its own store, which all its users must give. Default: this group's.
+        consensus: the URL of its own etcd, which all its users must give. Default: this group's.
         """
         url = self._address.url if consensus is None else configured_url(consensus)
         prefix = f"{self._address.prefix}group/{check_name('group', name)}/"
@@ -210,25 +210,21 @@ class ConsensusGroup:
         return (self.status(timeout=timeout)).voters
 
     def add_voter(self, address: str, *, timeout: float | timedelta = 120.0) -> None:
-        """Adds the voter at HOST:PORT, which catches up before it votes. Safe to repeat.
+        """Adds the etcd member at HOST:PORT, which catches up before it votes. Safe to repeat.
 
-        timeout: in seconds. On `quorum://` it counts from the last progress of the copy.
+        timeout: in seconds. The command that starts the new member is logged meanwhile.
         Raises InvalidURL, InvalidOption, and Refused if the store cannot make the change now.
-        After OutcomeUnknown, repeat the call to finish the change.
+        After OutcomeUnknown, repeat the call to finish it. Raises NoConsensusStore without etcd.
         """
-        _check_addresses(address)
-        timeout_s = arguments.request_seconds(timeout)
-        self._on_store(lambda store: store.add_voter(address, timeout_s=timeout_s))
+        self._change_voters([address], [], timeout)
 
     def replace_voter(self, old: str, new: str, *, timeout: float | timedelta = 120.0) -> None:
         """Replaces a voter by one that catches up before it votes. Safe to repeat.
 
-        old, new: HOST:PORT. On `quorum://` they may be the same, for a voter that lost its data.
+        old, new: HOST:PORT.
         Timeout and errors are those of `add_voter`, and NotFound if `old` is not a voter.
         """
-        _check_addresses(old, new)
-        timeout_s = arguments.request_seconds(timeout)
-        self._on_store(lambda store: store.replace_voter(old, new, timeout_s=timeout_s))
+        self._change_voters([new], [old], timeout)
 
     def remove_voters(self, *addresses: str, timeout: float | timedelta = 120.0) -> None:
         """Removes voters by a decision of the present majority. Safe to repeat.
@@ -236,27 +232,28 @@ class ConsensusGroup:
         Each address is HOST:PORT. Timeout and errors are those of `add_voter`.
         Raises NotFound for an address that is neither a voter nor in the store's URL.
         """
-        _check_addresses(*addresses)
-        timeout_s = arguments.request_seconds(timeout)
-        self._on_store(lambda store: store.remove_voters(addresses, timeout_s=timeout_s))
+        self._change_voters([], addresses, timeout)
 
-
-def _check_addresses(*addresses: object) -> None:
-    if not addresses or not all(isinstance(address, str) for address in addresses):
-        raise InvalidOption("Give each voter as one argument, 'HOST:PORT'.", option="address")
+    def _change_voters(
+        self, new: Sequence[str], old: Sequence[str], timeout: float | timedelta
+    ) -> None:
+        if not (new or old) or not all(isinstance(address, str) for address in (*new, *old)):
+            raise InvalidOption("Give each voter as one argument, 'HOST:PORT'.", option="address")
+        add, timeout_s = new[0] if new else None, arguments.request_seconds(timeout)
+        self._on_store(lambda store: store.change_voters(add=add, remove=old, timeout_s=timeout_s))
 
 
 class ConsensusAPI(ConsensusGroup):
     """The top group of a namespace. It owns the connections, which open on first use."""
 
-    def __init__(self, url: str | None, namespace: str, timeout_s: float = 10.0) -> None:
-        super().__init__(
-            ConsensusRunner(open_store), ScopeAddress(url, f"{namespace}/user/", timeout_s)
-        )
+    def __init__(self, url: str | None, redis: RedisURL, timeout_s: float = 10.0) -> None:
+        namespace = redis.namespace
+        address = ScopeAddress(url or OWN_REDIS, f"{namespace}/user/", timeout_s)
+        super().__init__(ConsensusRunner(redis), address)
         self.internal = ConsensusGroup(
             self._runner, ScopeAddress(url, internal_prefix(namespace), timeout_s)
         )
-        """The registers of coordq itself; not for applications."""
+        """The registers of coordq itself, which only etcd keeps; not for applications."""
 
     def close(self) -> None:
         """Resigns all terms and disconnects, also for groups. Calls then raise ClientClosed."""
@@ -272,13 +269,19 @@ class ConsensusAPI(ConsensusGroup):
 def connect_consensus(
     url: str | None = None, *, namespace: str | None = None, timeout: float | timedelta = 10.0
 ) -> ConsensusAPI:
-    """Returns the API of `client.consensus` without the queue's Redis. It connects on first use.
+    """Returns the API of `client.consensus` without a client. It connects on first use.
 
-    url: etcd://a,b,c or quorum://a,b,c. Default: COORDQ_CONSENSUS.
-    namespace: default: `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main", as for `connect`.
-    timeout: seconds for which a request tries to reach a majority.
+    Args:
+        url: The address of etcd, as in `etcd://a,b,c`. The default is COORDQ_CONSENSUS, and
+            without that the Redis that `connect()` would use.
+        namespace: The default is `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main".
+        timeout: Seconds for which a request tries to reach the store.
 
-    Raises InvalidURL, InvalidName, InvalidTime.
+    Raises:
+        InvalidURL: The address of etcd or COORDQ_URL is malformed.
+        InvalidName: The namespace is not a valid name.
+        InvalidTime: The timeout is not a positive duration.
+
     """
-    chosen = parse().namespace if namespace is None else check_name("namespace", namespace)
-    return ConsensusAPI(configured_url(url), chosen, arguments.request_seconds(timeout))
+    redis = parse(namespace=namespace)
+    return ConsensusAPI(configured_url(url), redis, arguments.request_seconds(timeout))

@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 
 from coordq.client.consensus.store_connections import StoreConnections
 from coordq.client.sync_api.loop_runner import LoopRunner
-from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.loop_local import LoopLocal
+from coordq.engine.redis_url import RedisURL
 
 R = TypeVar("R")
 
@@ -18,9 +18,9 @@ R = TypeVar("R")
 class ConsensusRunner:
     """Gives each call the connections of the event loop that it runs on."""
 
-    def __init__(self, open_store: Callable[[str], ConsensusStoreProtocol]) -> None:
+    def __init__(self, redis: RedisURL) -> None:
         self._loop = LoopRunner()
-        self._connections = LoopLocal(lambda: StoreConnections(open_store))
+        self._connections = LoopLocal(lambda: StoreConnections(redis))
 
     def run(self, work: Callable[[StoreConnections], Coroutine[Any, Any, R]]) -> R:
         """Returns the result of `work`. Raises ClientClosed."""

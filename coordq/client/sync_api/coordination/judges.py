@@ -36,7 +36,7 @@ class JudgesAPI:
 
     key: the file with the operator's private key. Raises InvalidSigningKey for another.
     group: each group has its own list.
-    file: where the list is. Default: COORDQ_JUDGES_FILE, and without that the consensus store.
+    file: where the list is. Default: COORDQ_JUDGES_FILE, and without that etcd.
 
     A change returns the committed list. All but `remove` succeed again when they are repeated.
     """
@@ -256,6 +256,6 @@ def _decode(stored: Any) -> JudgeList | None:
 
 def _no_file_or_store_error() -> NoConsensusStore:
     return NoConsensusStore(
-        "The list of judges needs a file or a consensus store. "
+        "The list of judges needs a file or etcd. "
         "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker."
     )

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import sys
-from itertools import islice
 from typing import Any
 
 import click
 
 from coordq.errors import InvalidValue, NotFound
 from coordq.file_reader import read_text
-from coordq.interfaces.cli.click_base import CLICommand, CLIGroup, option, option_group
+from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.coordination.consensus_option import (
     consensus_option,
     open_consensus,
     timeout_option,
 )
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.shared_options import confirm, yes_option
 from coordq.interfaces.views.table import Column, print_json_line, print_text
 from coordq.interfaces.views.text_format import json_text, value_text
 from coordq.json_fields import read_json
@@ -28,8 +26,6 @@ _store_options = option_group(
     timeout_option(10),
 )
 _stale_option = option("--stale", "Need no majority; the answer may be old.", is_flag=True)
-_text_option = option("--text", "Store text, even if it looks like JSON.", is_flag=True)
-_count_option = option("--count -n N", "End after N lines.", type=click.IntRange(1, 10**9))
 _version_option = option(
     "--if-version N", "Only if the key has this version; 0: if it is missing.", type=int
 )
@@ -51,7 +47,7 @@ def get_command(cli: GlobalOptions, *, key: str, stale: bool, **store: Any) -> N
 @click.argument("key")
 @click.argument("value")
 @_version_option
-@_text_option
+@option("--text", "Store text, even if it looks like JSON.", is_flag=True)
 @_store_options
 def set_command(
     cli: GlobalOptions, *, key: str, value: str, if_version: int | None, text: bool, **store: Any
@@ -90,23 +86,6 @@ def list_command(cli: GlobalOptions, *, prefix: str, **store: Any) -> None:
     )
 
 
-@click.command("watch", cls=CLICommand)
-@click.argument("key")
-@option("--after VERSION", "Only newer versions.", type=int)
-@_count_option
-@_store_options
-def watch_command(
-    cli: GlobalOptions, *, key: str, after: int | None, count: int | None, **store: Any
-) -> None:
-    """Print version and value of a key, now and when it changes.
-
-    Of changes in quick succession it may print only the last. It waits through an outage.
-    """
-    for entry in islice(open_consensus(cli, **store).watch(key, after=after), count):
-        value = json_text(entry.value) if entry.exists else "(missing)"
-        _print_line(cli, entry, f"{entry.version} {value}")
-
-
 @click.command("leader", cls=CLICommand)
 @click.argument("name")
 @_stale_option
@@ -123,62 +102,20 @@ def leader_command(cli: GlobalOptions, *, name: str, stale: bool, **store: Any) 
     cli.print_fields(leader, lambda _: list(fields.items()))
 
 
-log_command = CLIGroup("log", help="Append to an ordered log, read it, and trim it.")
-
-
-@log_command.command("append")
-@click.argument("name")
-@click.argument("values", nargs=-1, required=True)
-@option("--if-last-index N", "Only if the log ends at this index; 0: if it is empty.", type=int)
-@_text_option
-@_store_options
-def log_append(
-    cli: GlobalOptions,
-    *,
-    name: str,
-    values: tuple[str, ...],
-    if_last_index: int | None,
-    text: bool,
-    **store: Any,
-) -> None:
-    """Append all values in a row, or none. Each is JSON, or else text."""
-    batch = [_read_value(value, text=text) for value in values]
-    index = open_consensus(cli, **store).log(name).append(batch, if_last_index=if_last_index)
-    cli.print({"log": name, "last_index": index}, f"appended to {name} up to index {index}")
-
-
-@log_command.command("read")
+@click.command("log", cls=CLICommand)
 @click.argument("name")
 @option("--after INDEX", "Only later entries.", type=int)
 @option("--follow -f", "Wait for new entries.", is_flag=True)
-@_count_option
 @_store_options
-def log_read(
-    cli: GlobalOptions,
-    *,
-    name: str,
-    after: int | None,
-    follow: bool,
-    count: int | None,
-    **store: Any,
+def log_command(
+    cli: GlobalOptions, *, name: str, after: int | None, follow: bool, **store: Any
 ) -> None:
-    """Print index and value of each entry, in order."""
-    entries = open_consensus(cli, **store).log(name).read(after=after, follow=follow)
-    for entry in islice(entries, count):
-        _print_line(cli, entry, f"{entry.index} {json_text(entry.value)}")
-
-
-@log_command.command("trim")
-@click.argument("name")
-@option("--through INDEX", "The last entry to delete.", type=int, required=True)
-@yes_option
-@_store_options
-def log_trim(cli: GlobalOptions, *, name: str, through: int, yes: bool, **store: Any) -> None:
-    """Delete the oldest entries; the others keep their indexes."""
-    log = open_consensus(cli, **store).log(name)
-    confirm(f"Delete the entries of {name!r} up to index {through}?", yes=yes)
-    log.trim(through=through)
-    cli.print({"log": name, "through": through}, f"trimmed {name} through index {through}")
+    """Print index and value of each entry of a log, in order."""
+    for entry in open_consensus(cli, **store).log(name).read(after=after, follow=follow):
+        if cli.json:
+            print_json_line(entry)
+        else:
+            print_text(f"{entry.index} {json_text(entry.value)}")
 
 
 def _read_value(given: str, *, text: bool) -> Any:
@@ -194,13 +131,6 @@ def _read_value(given: str, *, text: bool) -> Any:
         if given.lstrip().startswith(("{", "[", '"')):
             raise InvalidValue(f"The value is not JSON: {error}. For text add --text.") from error
         return given
-
-
-def _print_line(cli: GlobalOptions, entry: object, line: str) -> None:
-    if cli.json:
-        print_json_line(entry)
-    else:
-        print_text(line)
 
 
 def _no_key(key: str) -> NotFound:

@@ -1,4 +1,4 @@
-"""`coordq consensus status`, `members`, `add`, `replace` and `remove`."""
+"""`coordq consensus status`, `add`, `replace` and `remove`."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ _COLUMNS: Final = (
     Column("version", drop=1),
     Column("round trip", right=True),
 )
-_status_options = option_group(consensus_option, timeout_option(3))
 _change_options = option_group(consensus_option, timeout_option(120))
 
 
 @click.command("status", cls=CLICommand)
-@_status_options
+@consensus_option
+@timeout_option(3)
 def status_command(cli: GlobalOptions, *, timeout: float) -> None:
     """Show whether the store can decide, and what to do about failed voters.
 
@@ -47,25 +47,14 @@ def status_command(cli: GlobalOptions, *, timeout: float) -> None:
         raise PartialFailure(NoMajority.exit_code)
 
 
-@click.command("members", cls=CLICommand)
-@_status_options
-def members_command(cli: GlobalOptions, *, timeout: float) -> None:
-    """List the voters; this needs no majority."""
-    voters = open_consensus(cli, timeout).status(timeout=timeout).voters
-    if cli.json:
-        print_json([asdict(voter) for voter in voters])
-    else:
-        print_table(_COLUMNS, _rows(voters))
-
-
 @click.command("add", cls=CLICommand)
 @click.argument("address")
 @_change_options
 def add_command(cli: GlobalOptions, *, address: str, timeout: float) -> None:
     """Add a voter, which catches up before it votes.
 
-    ADDRESS is HOST:PORT of an empty `coordq consensus up`. For etcd, this prints the command that
-    starts the new member, and waits for it. If it is interrupted, repeat it.
+    ADDRESS is the client address of the new etcd member, as HOST:PORT. This prints the command
+    that starts the member, and waits for it. If it is interrupted, repeat it.
     """
     store = open_consensus(cli, timeout)
     store.add_voter(address, timeout=timeout)
@@ -79,8 +68,7 @@ def add_command(cli: GlobalOptions, *, address: str, timeout: float) -> None:
 def replace_command(cli: GlobalOptions, *, old: str, new: str, timeout: float) -> None:
     """Replace a voter by one that catches up before it votes.
 
-    NEW is an address as for `add`. In a quorum:// store it may be the same as OLD, for a voter that
-    has lost its data. If it is interrupted, repeat it.
+    NEW is an address as for `add`. If it is interrupted, repeat it.
     """
     store = open_consensus(cli, timeout)
     store.replace_voter(old, new, timeout=timeout)

@@ -9,6 +9,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from coordq import settings
+from coordq.client.consensus.configured_url import configured_url
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.coordination.consensus_option import consensus_option, consensus_url
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -58,13 +59,13 @@ def judges_command(_cli: GlobalOptions) -> None:
 
 
 def _judges(cli: GlobalOptions) -> JudgesAPI:
-    from coordq.client.sync_api.coordination.consensus import connect_consensus
+    from coordq.client.sync_api.coordination.consensus import ConsensusAPI
     from coordq.client.sync_api.coordination.judges import JudgesAPI
     from coordq.engine.redis_url import parse
 
-    namespace = parse(cli.url, namespace=cli.namespace).namespace
-    consensus = connect_consensus(cli.consensus, namespace=namespace)
-    return JudgesAPI(click.get_current_context().with_resource(consensus), namespace)
+    redis = parse(cli.url, namespace=cli.namespace)
+    consensus = ConsensusAPI(configured_url(cli.consensus), redis)
+    return JudgesAPI(click.get_current_context().with_resource(consensus), redis.namespace)
 
 
 def _summary(judges: JudgeList) -> str:

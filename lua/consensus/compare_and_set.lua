@@ -1,0 +1,26 @@
+--[[
+consensus/compare_and_set: writes a register of `client.consensus` if it has a version; shard 0 only.
+
+KEYS[1]  root        prefix of every key of the shard
+ARGV[1]  verify      1: refuse unless the server is alone and persistent
+ARGV[2]  name        of the register
+ARGV[3]  if_version  the version that it must have; 0 if it was never written
+ARGV[4]  data        the encoded register with the next version, with a value of at most 1 MiB
+
+Returns  {refusal, data}
+         refusal     why the server is not used, see lib/single_server; else ""
+         data        the encoded register after the call
+
+A repeated call finds a later version and writes nothing. The data holds the ids of the latest writes, by which the
+caller recognizes its own. A register is never removed, so that no version comes back.
+]]
+--- @include lib/single_server
+local refusal = ARGV[1] == '1' and why_unsafe()
+if refusal then return { refusal, '' } end
+local key = KEYS[1] .. 'register:' .. ARGV[2]
+if (redis.call('HGET', key, 'version') or '0') ~= ARGV[3] then
+  return { '', redis.call('HGET', key, 'data') or '' }
+end
+redis.call('ZADD', KEYS[1] .. 'registers', 0, ARGV[2])
+redis.call('HSET', key, 'version', string.format('%.0f', tonumber(ARGV[3]) + 1), 'data', ARGV[4])
+return { '', ARGV[4] }

@@ -1,0 +1,19 @@
+--[[
+consensus/read_register: returns a register of `client.consensus`; shard 0 only.
+
+KEYS[1]  root      prefix of every key of the shard
+ARGV[1]  verify    1: refuse unless the server is alone and persistent
+ARGV[2]  name      of the register
+ARGV[3]  after     a version that the caller has; 0 for none
+
+Returns  {refusal, data}
+         refusal   why the server is not used, see lib/single_server; else ""
+         data      the encoded register; "" unless its version is greater than `after`
+]]
+--- @include lib/single_server
+local refusal = ARGV[1] == '1' and why_unsafe()
+if refusal then return { refusal, '' } end
+local key = KEYS[1] .. 'register:' .. ARGV[2]
+local version = tonumber(redis.call('HGET', key, 'version') or '0')
+if version and version <= tonumber(ARGV[3]) then return { '', '' } end
+return { '', redis.call('HGET', key, 'data') or '' }
