@@ -25,7 +25,7 @@ Beyond 31 judges a verdict takes some two thousand messages.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import ceil, log
+from math import ceil
 from typing import Any, Final
 
 from coordq.fleet import consensus_setup
@@ -48,8 +48,6 @@ HIERARCHY_MIN: Final = 212
 GROUP_SIZE: Final = 16
 """Agents per group of a hierarchy: its leader has few to notify, and one top group can hold all
 leaders."""
-FANOUT: Final = 3
-"""How many others an agent notifies in each round of gossip."""
 _NONE_NEEDED: Final = {
     "two-agents": "one or two agents coordinate through the queue and its messages",
     "one-machine": "on one machine the one Redis orders all decisions; voters would fail with it",
@@ -75,19 +73,10 @@ class ConsensusAdvice(JSONFields):
     """How many voters must agree; 0: none."""
     tolerates: int
     """How many voters may fail at once, as `faults` says."""
-    observers: int
-    """Agents that learn of decisions and do not vote: all but the judges."""
     groups: int
     """1 unless the strategy makes groups."""
     group_size: int
     """The size of the largest group."""
-    group_voters: int
-    """Voters that decide for a group, shared or its own; 0 without groups."""
-    messages: int
-    """Estimated messages per decision; with gossip, until a message has reached all."""
-    rounds: int
-    """One-way trips until the voters know a decision; with gossip, until all agents have a
-    message."""
     reasons: tuple[str, ...]
     limitations: tuple[str, ...]
     """What the strategy does not guarantee."""
@@ -180,12 +169,6 @@ def replica_count(agents: int, tolerate: int | None) -> int:
     return 3 * faulty + 1
 
 
-def gossip_cost(agents: int) -> tuple[int, int]:
-    """Messages and rounds until gossip has reached all agents, within about one round."""
-    rounds = ceil(log(agents) / log(FANOUT + 1)) + 1
-    return agents * FANOUT, rounds
-
-
 def _advice(
     needs: ConsensusRequirements, strategy: str, rule: str, **sizes: Any
 ) -> ConsensusAdvice:
@@ -195,9 +178,7 @@ def _advice(
         "tolerates": 0,
         "groups": 1,
         "group_size": needs.agents,
-        "group_voters": 0,
     }
-    sizes.setdefault("observers", needs.agents)
     return ConsensusAdvice(
         strategy, rule, needs.agents, needs.faults, needs.consistency, **usual | sizes
     )
@@ -210,8 +191,6 @@ def _majority(needs: ConsensusRequirements, *, group_size: int = 0) -> dict[str,
         "voters": voters,
         "quorum": voters // 2 + 1,
         "tolerates": (voters - 1) // 2,
-        "messages": 2 * (voters - 1),
-        "rounds": 2,
     }
 
 
@@ -229,9 +208,6 @@ def _none(needs: ConsensusRequirements, rule: str) -> ConsensusAdvice:
         needs,
         "none",
         rule,
-        observers=0,
-        messages=0,
-        rounds=0,
         reasons=(_NONE_NEEDED[rule],),
         limitations=(
             (
@@ -262,8 +238,7 @@ def _raft(needs: ConsensusRequirements) -> ConsensusAdvice:
 
 
 def _gossip(needs: ConsensusRequirements) -> ConsensusAdvice:
-    messages, rounds = gossip_cost(needs.agents)
-    reasons = [f"agents only have to converge: each notifies {FANOUT} others in each round"]
+    reasons = ["agents only have to converge: each notifies a few others in each round"]
     if VOTERS_MIN <= needs.agents <= SINGLE_LEADER_MAX:
         reasons.append(
             f"gossip pays from about {SINGLE_LEADER_MAX} agents; for fewer, the bus does"
@@ -272,10 +247,7 @@ def _gossip(needs: ConsensusRequirements) -> ConsensusAdvice:
         needs,
         "gossip",
         "eventual",
-        observers=0,
         tolerates=needs.agents - 1,
-        messages=messages,
-        rounds=rounds,
         reasons=tuple(reasons),
         limitations=(
             "No order of decisions, no lock, no leader: two agents may act on different data.",
@@ -309,11 +281,8 @@ def _byzantine(needs: ConsensusRequirements) -> ConsensusAdvice:
         "hybrid" if wide else "byzantine",
         "byzantine-committee" if wide else "byzantine",
         voters=replicas,
-        observers=needs.agents - replicas,
         quorum=2 * faulty + 1,
         tolerates=faulty,
-        messages=2 * replicas * (replicas - 1),
-        rounds=3,
         reasons=tuple(reasons),
         limitations=tuple(limitations),
         setup=consensus_setup.judges(faulty) + (consensus_setup.fleet(gossip=True) if wide else ()),
@@ -322,7 +291,6 @@ def _byzantine(needs: ConsensusRequirements) -> ConsensusAdvice:
 
 def _hybrid(needs: ConsensusRequirements, rule: str, reason: str) -> ConsensusAdvice:
     sizes = _majority(needs)
-    _, rounds = gossip_cost(needs.agents)
     return _advice(
         needs,
         "hybrid",
@@ -331,7 +299,7 @@ def _hybrid(needs: ConsensusRequirements, rule: str, reason: str) -> ConsensusAd
         reasons=(
             reason,
             f"{sizes['voters']} voters decide by majority, of which {sizes['tolerates']} may stop",
-            f"members and broadcast decisions spread by gossip, in about {rounds} rounds",
+            "members and broadcast decisions spread by gossip",
         ),
         limitations=(
             _CRASHES_ONLY,
@@ -355,7 +323,6 @@ def _hierarchical(needs: ConsensusRequirements, rule: str, reason: str) -> Conse
         **sizes,
         groups=groups,
         group_size=size,
-        group_voters=voters,
         reasons=(
             reason,
             f"{groups:,} groups of up to {size} have their own leaders, registers and logs",

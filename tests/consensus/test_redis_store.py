@@ -128,13 +128,13 @@ async def test_a_lost_reply_is_never_a_conflict(new_server: NewServer) -> None:
             written, register = await put(store, "a", b"precious")
             assert (written, register.version, proxy.dropped) == (True, 1, 1)
 
-            proxy.drop_reply(b"precious")
-            proxy.refuse()
+            proxy.stall(b"precious")
             write = asyncio.create_task(put(store, "b", b"precious"))
             assert await other.wait_for_change("b", 0, timeout_s=LONG_S)
             for version in range(1, KEPT_WRITE_IDS + 1):
-                await put(other, "b", b"later", version)
-            proxy.accept()
+                await put(other, "b", b"precious too", version)
+            proxy.cut()
+            proxy.resume()
             with pytest.raises(OutcomeUnknown, match="writes have followed it"):
                 await write
 

@@ -169,7 +169,7 @@ async def test_cancelled_calls_do_not_harm_later_ones(
             assert await state(store, namespace) == (1, b"a")
 
 
-# -- the members of etcd -----------------------------------------------------------------------------
+# -- the members of etcd ---------------------------------------------------------------------------
 
 
 async def test_the_status_names_all_voters(voters: Any) -> None:

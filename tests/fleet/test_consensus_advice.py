@@ -149,13 +149,12 @@ def test_sizes_fit_together(needs: dict[str, Any]) -> None:
     assert advice.reasons
     assert advice.limitations
     assert advice.to_json()["setup"]
-    assert 0 <= advice.observers <= advice.agents
     if not advice.voters:
         return
     voters, quorum, faults = advice.voters, advice.quorum, advice.tolerates
     assert voters - faults >= quorum, "it goes on without those who failed"
     if advice.faults == "byzantine":
-        assert voters == 3 * faults + 1 == advice.agents - advice.observers
+        assert voters == 3 * faults + 1 <= advice.agents
         assert 2 * quorum - voters > faults, "two quorums share an honest one"
     else:
         assert voters in {3, 5, 7}
@@ -170,7 +169,7 @@ def test_groups_of_a_hierarchy_hold_all_agents(agents: int) -> None:
     advice = advise_consensus(agents)
 
     assert advice.groups * advice.group_size >= agents > advice.groups
-    assert 3 <= advice.group_voters <= VOTERS_MAX
+    assert 3 <= advice.voters <= VOTERS_MAX
     assert advice.group_size <= 16
 
 

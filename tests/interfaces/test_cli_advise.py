@@ -28,20 +28,16 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("--agents 5", "cost\t8 messages, 2 rounds for each decision"),
         ("--agents 10 --faults byzantine --tolerate 2", "tolerates\t2 false or missing judges"),
         ("--agents 500", "groups\t32 of up to 16 agents, 5 voters, shared or their own"),
         ("--agents 2", "strategy\tnone needed"),
         ("--agents 9 --one-machine", "strategy\tnone needed"),
         ("--agents 9 --fixed-sequence", "strategy\tnone needed"),
         ("--agents 9 --static-group", "strategy\tnone needed"),
-        (
-            "--agents 64 --consistency eventual",
-            "cost\t192 messages, 4 rounds for an update to reach all",
-        ),
+        ("--agents 64 --consistency eventual", "tolerates\t63 crashed members"),
     ],
 )
-def test_costs_and_sizes_are_printed(shell: Shell, words: str, line: str) -> None:
+def test_sizes_are_printed(shell: Shell, words: str, line: str) -> None:
     """Each has its own line."""
     assert line in shell("advise", *shlex.split(words)).stdout.splitlines()
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from importlib.util import find_spec
 
 from coordq.consensus.store import ConsensusStoreProtocol
-from coordq.engine.consensus.store_url import StoreURL, parse_store_url
+from coordq.engine.consensus.store_url import parse_store_url
 from coordq.errors import InvalidURL
 
 
-def open_store(url: str | StoreURL) -> ConsensusStoreProtocol:
+def open_store(url: str) -> ConsensusStoreProtocol:
     """Returns the store at `url`, which connects on first use. Raises InvalidURL."""
-    parsed = url if isinstance(url, StoreURL) else parse_store_url(url)
+    parsed = parse_store_url(url)
     if find_spec("httpx") is None:
         raise InvalidURL(f"{parsed} needs the package httpx: pip install 'coordq[etcd]'.")
     from coordq.engine.consensus.etcd_store import EtcdStore

@@ -10,7 +10,6 @@ from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import Cell, Fields, print_fields, print_json, print_text
 from coordq.interfaces.views.text_format import format_number
-from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.fleet.consensus_advice import ConsensusAdvice
@@ -77,7 +76,7 @@ def _fields(advice: ConsensusAdvice) -> Fields:
     ]
     if advice.groups > 1:
         groups = f"{format_number(advice.groups)} of up to {advice.group_size} agents"
-        fields.append(("groups", f"{groups}, {advice.group_voters} voters, shared or their own"))
+        fields.append(("groups", f"{groups}, {advice.voters} voters, shared or their own"))
     if advice.voters:
         fields += [
             (deciders, format_number(advice.voters)),
@@ -86,11 +85,4 @@ def _fields(advice: ConsensusAdvice) -> Fields:
     failures = "false or missing judges" if advice.faults == "byzantine" else "crashed voters"
     if not advice.voters:
         failures = "crashed members"
-    purpose = "each decision" if advice.voters else "an update to reach all"
-    messages, rounds = pluralize(advice.messages, "message"), pluralize(advice.rounds, "round")
-    return [
-        *fields,
-        ("tolerates", f"{format_number(advice.tolerates)} {failures}"),
-        ("cost", f"{messages}, {rounds} for {purpose}"),
-        ("cost basis", "a formula; `scripts/bench.py overhead` in coordq's source measures time"),
-    ]
+    return [*fields, ("tolerates", f"{format_number(advice.tolerates)} {failures}")]
