@@ -37,9 +37,14 @@ def start_cluster(size: int = 3, **options: Any) -> EtcdCluster:
 
 
 @asynccontextmanager
-async def opened(url: str | None) -> AsyncIterator[ConsensusStoreProtocol]:
+async def opened(
+    url: str | None, namespace: str | None = None
+) -> AsyncIterator[ConsensusStoreProtocol]:
     """A client of the etcd or the Redis at a URL; None stands for COORDQ_URL."""
-    store = open_store(url) if url and url.startswith("etcd") else RedisStore(parse(url))
+    if url and url.startswith("etcd"):
+        store = open_store(url)
+    else:
+        store = RedisStore(parse(url, namespace=namespace))
     try:
         yield store
     finally:

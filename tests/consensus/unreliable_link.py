@@ -63,5 +63,5 @@ class UnreliableLink:
 @asynccontextmanager
 async def two_links(url: str | None, namespace: str) -> AsyncIterator[list[UnreliableLink]]:
     """Gives the links of two clients."""
-    async with opened(url) as first, opened(url) as second:
+    async with opened(url, namespace) as first, opened(url, namespace) as second:
         yield [UnreliableLink(store, namespace) for store in (first, second)]

@@ -230,9 +230,13 @@ class EtcdEndpoints:
         """Asks all members once: clients of a URL with two clusters could elect two leaders."""
         if self._url_checked:
             return
+
+        async def check(address: str) -> None:
+            async with asyncio.timeout(timeout_s):
+                await self._check_member(address)
+
         given = self.url.addresses
-        checks = (asyncio.wait_for(self._check_member(one), timeout_s) for one in given)
-        results = await asyncio.gather(*checks, return_exceptions=True)
+        results = await asyncio.gather(*map(check, given), return_exceptions=True)
         for address, result in zip(given, results, strict=True):
             if str(result) == OTHER_CLUSTER:
                 raise UnsafeServer(
