@@ -419,7 +419,9 @@ async def test_a_watch_leaves_a_member_that_is_cut_off(
                 proxy.requests = []
             waiting = asyncio.create_task(store.wait_for_change("k", 0, timeout_s=LONG_S))
             serving = await wait_until_async(
-                lambda: [n for n in range(3) if b"/v3/watch" in b"".join(etcd.proxies[n].requests)]
+                lambda: [
+                    n for n in range(3) if b"/v3/watch" in b"".join(etcd.proxies[n].requests or [])
+                ]
             )
             etcd.cut(serving[0], clients=clients)
 

@@ -144,7 +144,7 @@ async def _tasks(stack: AsyncExitStack, url: str, quorum: Quorum | None) -> Stra
 async def _sharing(
     stack: AsyncExitStack,
     *clusters: EtcdCluster,
-    top: None = None,
+    top: EtcdCluster | None = None,
     gossip: GossipMembers | None = None,
 ) -> Strategy:
     """Each agent commits in one of `clusters`, and every fifth in `top`; then it gossips."""
