@@ -115,6 +115,12 @@ def agents(folder: Path) -> Any:
     return module
 
 
+@pytest.fixture
+def embedded(tmp_path: Path) -> str:
+    """A new embedded server, like the one that `coordq.connect()` starts without arguments."""
+    return f"embedded://{tmp_path}"
+
+
 @pytest.fixture(scope="module")
 def voters(shell: Shell) -> Iterator[str]:
     """The address that `coordq consensus dev` prints; it runs until the chapter ends."""

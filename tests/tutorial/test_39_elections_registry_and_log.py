@@ -2,23 +2,15 @@
 
 On one machine they need no setting: the embedded server keeps them. A Redis with replicas is
 refused, because its failover can lose the last writes. Then set COORDQ_CONSENSUS to an etcd
-cluster, as the next chapter does; the code stays the same.
+cluster, as the last example shows; the code stays the same.
 """
 
 from __future__ import annotations
-
-from pathlib import Path
 
 import pytest
 
 import coordq
 from coordq.errors import Conflict, WaitTimeout
-
-
-@pytest.fixture
-def embedded(tmp_path: Path) -> str:
-    """A new embedded server, like the one that `coordq.connect()` starts without arguments."""
-    return f"embedded://{tmp_path}"
 
 
 def test_ten_lines(embedded: str) -> None:
@@ -57,3 +49,10 @@ def test_the_slower_writer_gets_a_conflict(embedded: str) -> None:
         with pytest.raises(Conflict):
             consensus.set("replicas", 9, if_version=seen.version)
         assert consensus.update("replicas", lambda count: count + 1).value == 5
+
+
+def test_the_same_on_etcd(url: str, voters: str) -> None:
+    """`coordq consensus dev` starts three members, and prints the address that is `voters` here."""
+    with coordq.connect(url, consensus=voters) as client:
+        assert client.consensus.set("model", "v7").version == 1
+        assert client.consensus.status().quorum == 2

@@ -3,9 +3,6 @@
 All who apply the same entries in the same order have the same state. A transfer is two entries in
 one batch, so a crash cannot leave half of it. `if_last_index` appends it only if the balance that
 was checked is still the latest, so nobody overdraws. There is no leader and no lock.
-
-The log is in etcd here. `coordq consensus dev` starts three members on your machine, and prints
-the address that is `voters` below.
 """
 
 from __future__ import annotations
@@ -56,7 +53,7 @@ class Bank:
 
 
 if __name__ == "__main__":
-    bank = Bank(coordq.connect_consensus(sys.argv[1]))
+    bank = Bank(coordq.connect(sys.argv[1]).consensus)
     while True:
         source, target = random.sample(list(bank.balances), 2)
         if bank.transfer(source, target, amount := random.randint(1, 100)):
@@ -65,12 +62,12 @@ if __name__ == "__main__":
 
 
 def test_the_sum_never_changes_while_writers_are_killed(
-    voters: str, folder: Path, agents: Any
+    embedded: str, folder: Path, agents: Any
 ) -> None:
     """Three processes transfer as fast as they can, and get SIGKILL one after the other."""
-    command = [sys.executable, str(folder / "agents.py"), voters]
-    with coordq.connect_consensus(voters) as consensus, ExitStack() as stack:
-        bank = agents.Bank(consensus)
+    command = [sys.executable, str(folder / "agents.py"), embedded]
+    with coordq.connect(embedded) as client, ExitStack() as stack:
+        bank = agents.Bank(client.consensus)
         writers, confirmed = [], []
         for _ in range(3):
             writer = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -91,14 +88,14 @@ def test_the_sum_never_changes_while_writers_are_killed(
         assert stored.issuperset(confirmed)
 
 
-def test_a_snapshot_keeps_the_log_short(voters: str, agents: Any) -> None:
+def test_a_snapshot_keeps_the_log_short(embedded: str, agents: Any) -> None:
     """A new process starts from the snapshot. One that is behind it gets LogTrimmed."""
-    with coordq.connect_consensus(voters, namespace="second-bank") as consensus:
-        bank = agents.Bank(consensus)
+    with coordq.connect(embedded) as client:
+        bank = agents.Bank(client.consensus)
         assert bank.transfer("ann", "bob", 70)
         assert not bank.transfer("ann", "eve", 70)
         bank.save_snapshot()
         assert bank.transfer("bob", "eve", 5)
 
         assert [entry.index for entry in bank.log.read()] == [3, 4]
-        assert agents.Bank(consensus).catch_up() == {"ann": 30, "bob": 165, "eve": 105}
+        assert agents.Bank(client.consensus).catch_up() == {"ann": 30, "bob": 165, "eve": 105}
