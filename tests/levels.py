@@ -11,7 +11,16 @@ import pytest
 
 LEVELS = ("quick", "integration", "long")
 INTEGRATION_FIXTURES = frozenset(
-    {"cluster", "new_spawner", "new_supervisor", "new_worker", "postgres", "sentinel_group"}
+    {
+        "cluster",
+        "etcd_url",
+        "new_cluster",
+        "new_spawner",
+        "new_supervisor",
+        "new_worker",
+        "postgres",
+        "sentinel_group",
+    }
 )
 
 _running_level: str | None = None

@@ -22,26 +22,22 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
         assert line in said.stdout.splitlines()
     assert "reasons:\n  - beyond 30 agents" in said.stdout
     assert "not guaranteed:\n  - An agent that lies" in said.stdout
-    assert "\n  coordq consensus up " in said.stdout
+    assert "\n  coordq consensus status" in said.stdout
 
 
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("--agents 5", "cost\t8 messages, 2 rounds for each decision"),
         ("--agents 10 --faults byzantine --tolerate 2", "tolerates\t2 false or missing judges"),
         ("--agents 500", "groups\t32 of up to 16 agents, 5 voters, shared or their own"),
         ("--agents 2", "strategy\tnone needed"),
         ("--agents 9 --one-machine", "strategy\tnone needed"),
         ("--agents 9 --fixed-sequence", "strategy\tnone needed"),
         ("--agents 9 --static-group", "strategy\tnone needed"),
-        (
-            "--agents 64 --consistency eventual",
-            "cost\t192 messages, 4 rounds for an update to reach all",
-        ),
+        ("--agents 64 --consistency eventual", "tolerates\t63 crashed members"),
     ],
 )
-def test_costs_and_sizes_are_printed(shell: Shell, words: str, line: str) -> None:
+def test_sizes_are_printed(shell: Shell, words: str, line: str) -> None:
     """Each has its own line."""
     assert line in shell("advise", *shlex.split(words)).stdout.splitlines()
 
@@ -69,7 +65,7 @@ def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
     assert commands
     for command in commands:
         parse(shlex.split(command, comments=True))
-    for url in re.findall(r"(?:quorum|etcd)://\S+", text):
+    for url in re.findall(r"etcd://\S+", text):
         assert len(parse_store_url(url).addresses) == advice["voters"]
 
 

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.coordination.voter_cluster import VoterCluster
-
 README = (Path(__file__).parents[2] / "README.md").read_text()
 
 
@@ -51,13 +49,9 @@ def test_the_first_example_runs_as_pasted(project: tuple[Path, dict[str, str]]) 
 
 
 @pytest.mark.integration
-def test_the_other_examples_run(redis_url: str, namespace: str) -> None:
-    """Each Python block runs, with the addresses of the test servers."""
-    with VoterCluster() as voters:
-        for code in blocks("python")[1:]:
-            store = voters.url if "COORDQ_CONSENSUS" in code else None
-            there = code.replace(
-                "connect()", f"connect('{redis_url}?ns={namespace}', consensus={store!r})"
-            )
-            assert there != code
-            exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102
+def test_the_other_examples_run(tmp_path: Path) -> None:
+    """Each Python block runs on the embedded server, as it does after `pip install`."""
+    for code in blocks("python")[1:]:
+        there = code.replace("connect()", f"connect('embedded://{tmp_path}')")
+        assert there != code
+        exec(compile(there, "README.md", "exec"), {"__name__": "readme"})  # noqa: S102

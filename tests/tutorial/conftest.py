@@ -24,6 +24,7 @@ from click.testing import CliRunner
 import coordq
 from coordq import Client
 from coordq.interfaces.cli.root import cli
+from tests.consensus.stores import require_etcd
 from tests.waiting import wait_until
 
 collect_ignore = ["example_app"]  # a project of its own: chapter 38 runs its tests
@@ -122,14 +123,21 @@ def agents(folder: Path) -> Any:
     return module
 
 
+@pytest.fixture
+def embedded(tmp_path: Path) -> str:
+    """A new embedded server, like the one that `coordq.connect()` starts without arguments."""
+    return f"embedded://{tmp_path}"
+
+
 @pytest.fixture(scope="module")
 def voters(shell: Shell) -> Iterator[str]:
     """The address that `coordq consensus dev` prints; it runs until the chapter ends."""
+    require_etcd()
     with shell.start("consensus", "dev", "--port", "0", "--data-dir", "voters") as process:
         try:
             assert process.stdout
             address = process.stdout.readline().strip()
-            assert address.startswith("quorum://"), address
+            assert address.startswith("etcd://"), address
             yield address
         finally:
             process.terminate()
