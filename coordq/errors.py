@@ -180,7 +180,7 @@ class QueueNotFound(NotFound):
 
 
 class WorkerNotFound(NotFound):
-    """No running worker has this name. `coordq workers list` shows them."""
+    """No running worker has this name. `coordq fleet workers list` shows them."""
 
 
 class AgentNotFound(NotFound):
@@ -204,7 +204,7 @@ class FleetNotFound(NotFound):
 
 
 class PlanNotFound(NotFound):
-    """No plan has this name, or it was deleted. `coordq plan open` creates one."""
+    """No plan has this name, or it was deleted. `client.plans.open` creates one."""
 
 
 class FlowNotFound(NotFound):
@@ -212,7 +212,7 @@ class FlowNotFound(NotFound):
 
 
 class LimitNotFound(NotFound):
-    """No limit has this name. `coordq limit list` shows them."""
+    """No limit has this name. `coordq queue limit list` shows them."""
 
 
 class TopologyNotFound(NotFound):

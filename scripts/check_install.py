@@ -67,7 +67,8 @@ finally:
 """,
     "gossip": """
 import coordq, os, subprocess, time
-os.environ["COORDQ_GOSSIP_KEY"] = subprocess.check_output(["coordq", "gossip", "key"], text=True)
+key = subprocess.check_output(["coordq", "fleet", "gossip", "key"], text=True)
+os.environ["COORDQ_GOSSIP_KEY"] = key
 with coordq.connect() as client:
     with subprocess.Popen(["coordq", "supervisor", "--gossip", "127.0.0.1:0"]) as supervisor:
         try:

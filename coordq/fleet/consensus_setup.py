@@ -48,7 +48,7 @@ def fleet(*, gossip: bool = False) -> Lines:
         "# on all machines:",
         "pip install 'coordq[gossip]'",
         "# once; give all machines the same key:",
-        "export COORDQ_GOSSIP_KEY=$(coordq gossip key)",
+        "export COORDQ_GOSSIP_KEY=$(coordq fleet gossip key)",
     )
     return (
         *(key if gossip else ()),
@@ -57,7 +57,7 @@ def fleet(*, gossip: bool = False) -> Lines:
         "# on two or three machines:",
         "coordq supervisor" + (" --gossip 0.0.0.0:7947" if gossip else ""),
         "# check it:",
-        *(("coordq gossip members",) if gossip else ()),
+        *(("coordq fleet gossip members",) if gossip else ()),
         "coordq doctor",
     )
 

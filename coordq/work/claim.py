@@ -202,7 +202,7 @@ def claim_one(
                 slot = unquote(reply[1].decode())
                 raise Conflict(
                     f"Task {task_id} may not start now: limit {slot!r} has no room for it. "
-                    f"See `coordq limit show {slot}`.",
+                    f"See `coordq queue limit show {slot}`.",
                     id=task_id,
                     limit=slot,
                     state="ready",

@@ -19,7 +19,9 @@ from coordq.work.task import Task, TaskState
 _SHOWN_MAX: Final = 8
 _ADVICE: Final = {
     "draining": " (shutting down: start another worker)",
-    "stalled": " (a handler blocks the event loop: `coordq workers dump-stacks NAME` logs where)",
+    "stalled": (
+        " (a handler blocks the event loop: `coordq fleet workers dump-stacks NAME` logs where)"
+    ),
 }
 WAITS_ITS_TURN: Final = "It waits its turn"
 """How the sentence begins when only other tasks are before it."""
@@ -76,7 +78,7 @@ def _explain_retention(task: Task, status: RetentionStatus) -> str:
 def _how_to_retry(task: Task) -> str:
     flow = task.spec.flow
     with_flow = f", or with all that failed in its flow: `coordq flow retry {flow}`" if flow else ""
-    return f" Retry it with `coordq dead-letter requeue {task.id}`{with_flow}."
+    return f" Retry it with `coordq queue dead-letter requeue {task.id}`{with_flow}."
 
 
 def _explain_read_only(stopped: ReadOnlyReason) -> str:
@@ -264,7 +266,7 @@ def _explain_limit(wait: LimitWait) -> str:
 def _when_limit_allows(wait: LimitWait) -> str:
     view, limit = wait.view, wait.view.limit
     if view.paused_ms is None:
-        return f"the limit is paused until `coordq limit resume {view.slot}`"
+        return f"the limit is paused until `coordq queue limit resume {view.slot}`"
     if view.paused_ms:
         return f"the limit is paused for another {format_duration(view.paused_ms)}"
     if view.next_start_ms is None:

@@ -208,7 +208,7 @@ def unrecognized_record(task_id: str, record: bytes = b"") -> UnrecognizedData:
     start = f": {record[:60]!r}" if record else ""
     return UnrecognizedData(
         f"The record of task {task_id} was not written by coordq{start}. Delete it with "
-        f"`coordq dead-letter purge {task_id}`.",
+        f"`coordq queue dead-letter purge {task_id}`.",
         id=task_id,
     )
 

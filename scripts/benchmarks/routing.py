@@ -10,6 +10,15 @@ from time import thread_time
 from typing import Final
 
 from benchmarks.redis_server import BenchmarkServer
+from benchmarks.routes.evaluation import evaluate_router
+from benchmarks.routes.labelled_texts import (
+    HARD,
+    NEGATED,
+    REQUESTS,
+    UNMATCHED,
+    LabelledSet,
+    LabelledText,
+)
 from benchmarks.routing_data import (
     CacheEvaluation,
     each_wording,
@@ -22,15 +31,6 @@ from benchmarks.tasks import Figures
 from coordq import clock
 from coordq.fleet.semantic.cache import RouteCacheOptions
 from coordq.fleet.semantic.decision import RouteDecision
-from coordq.fleet.semantic.evaluation import evaluate_router
-from coordq.fleet.semantic.evaluation_set import (
-    HARD,
-    NEGATED,
-    REQUESTS,
-    UNMATCHED,
-    LabelledSet,
-    LabelledText,
-)
 from coordq.fleet.semantic.router import SemanticRouter
 from coordq.similarity.embedder import Embedder, available, choose
 from coordq.similarity.sentence_encoder import SentenceEncoder

@@ -9,8 +9,8 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from coordq.fleet.semantic.evaluation import matched_route
-from coordq.fleet.semantic.evaluation_set import REQUESTS, LabelledSet, LabelledText, read_labelled
+from benchmarks.routes.evaluation import matched_route
+from benchmarks.routes.labelled_texts import REQUESTS, LabelledSet, LabelledText, read_labelled
 from coordq.fleet.semantic.router import SemanticRouter
 
 _DATA: Final = Path(__file__).with_name("data")

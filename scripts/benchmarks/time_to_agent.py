@@ -14,10 +14,10 @@ from typing import Final
 
 from benchmarks.processes import ProcessGroup, wait_until
 from benchmarks.redis_server import BenchmarkServer
+from benchmarks.routes.labelled_texts import LabelledText
 from benchmarks.routing_data import held_out, tuning_set
 from benchmarks.tasks import Figures
 from coordq import Agent, AsyncClient, clock, connect, connect_async
-from coordq.fleet.semantic.evaluation_set import LabelledText
 from coordq.fleet.semantic.router import TOP_MAX
 from coordq.similarity.embedder import available
 

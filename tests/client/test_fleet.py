@@ -119,7 +119,7 @@ def test_a_live_worker_is_not_forgotten(client: Client, shard: ShardClient) -> N
     """Its tasks would run twice; the error says how to end it."""
     add_worker(shard, "alive")
 
-    with pytest.raises(Refused, match="coordq workers stop alive"):
+    with pytest.raises(Refused, match="coordq fleet workers stop alive"):
         client.fleet.forget("alive")
 
     assert health_by_worker(client) == {"alive": "healthy"}

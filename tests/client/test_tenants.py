@@ -56,7 +56,7 @@ def test_a_weight_may_apply_to_one_queue(sharded_url: str) -> None:
 def test_an_unknown_tenant_is_not_found(client: coordq.Client) -> None:
     """Both `get` and `delete` name the command that lists tenants."""
     for attempt in (client.tenants.get, client.tenants.delete):
-        with pytest.raises(TenantNotFound, match="coordq tenant list") as caught:
+        with pytest.raises(TenantNotFound, match="coordq queue tenant list") as caught:
             attempt("nobody")
         assert caught.value.facts == {"tenant": "nobody"}
 

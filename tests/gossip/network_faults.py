@@ -55,7 +55,7 @@ class CommandOnSide(ProcessTree):
 
 
 def workers_in_gossip(folder: Path) -> list[str]:
-    members = CommandOnSide(folder, "a", "gossip", "members", "--json").result()
+    members = CommandOnSide(folder, "a", "fleet", "gossip", "members", "--json").result()
     return [one["name"] for one in members if one["metadata"]["kind"] == "worker"]
 
 
@@ -72,7 +72,7 @@ def block_udp(folder: Path, name: str) -> None:
 
 
 def split(folder: Path, name: str, client: coordq.Client, lasts_s: float) -> None:
-    watcher = CommandOnSide(folder, "a", "gossip", "events")
+    watcher = CommandOnSide(folder, "a", "fleet", "gossip", "events")
     wait_until(lambda: workers_in_gossip(folder) and "member-joined" in watcher.log())
     handle = client.tasks.enqueue("gated", {"path": str(gate := folder / "gate")})
     wait_until(lambda: started(gate))

@@ -99,14 +99,11 @@ def test_a_forked_process_is_a_member_of_its_own(
 
 
 def test_commands_with_seeds_need_no_redis(new_member: NewMember, namespace: str) -> None:
-    """They are needed most while it is down. A broadcast outlives its command."""
+    """They are needed most while it is down."""
     shell, other = Shell(NO_REDIS, namespace), new_member("a" * 100, redis="unreachable")
     shell.environment["COORDQ_GOSSIP"] = other.node.address
-    heard = other.node.subscribe()
 
-    assert shell.line("gossip", "broadcast", "drop 17") == "sent to 1 member"
-    wait_for_event(heard, "broadcast", "drop 17")
-    assert "cut-off" in shell("gossip", "members").stdout
+    assert "cut-off" in shell("fleet", "gossip", "members").stdout
 
 
 def test_a_member_is_reached_where_it_says(new_member: NewMember, namespace: str) -> None:
@@ -154,7 +151,10 @@ def test_a_rotation_waits_for_every_member_and_goes_on_later(
         patch.setenv("COORDQ_GOSSIP_KEY_FILE", str(copy))
         far = new_member("far", near)
     copy.write_text("half a ke")
-    heard, rotate = near.node.subscribe(), ("gossip", "rotate-key", "--seeds", near.node.address)
+    heard, rotate = (
+        near.node.subscribe(),
+        ("fleet", "gossip", "rotate-key", "--seeds", near.node.address),
+    )
 
     while not read_keyring(key_file).rotating:  # a busy machine may time out before the first step
         stopped = shell(*rotate, "--timeout", "1s")
@@ -182,7 +182,7 @@ def test_doctor_asks_for_kinship_0_5(oldest: str, grade: str) -> None:
     assert (found.grade, found.facts["version"]) == (grade, oldest)
 
 
-MEMBERS = "gossip members --seeds 127.0.0.1:1"
+MEMBERS = "fleet gossip members --seeds 127.0.0.1:1"
 NO_FILE = {"COORDQ_GOSSIP_KEY_FILE": ""}
 
 
@@ -197,13 +197,12 @@ NO_FILE = {"COORDQ_GOSSIP_KEY_FILE": ""}
         ("supervisor --gossip 127.0.0.1:{used}", {}, "invalid-option", "it is in use"),
         ("worker x --gossip a:0 --gossip-advertise 0.0.0.0", {}, "invalid-option", "be reached"),
         ("worker x --gossip-seeds a", {}, "invalid-option", "add --gossip"),
-        ("worker x --gossip 127.0.0.1:0", NO_FILE, "invalid-setting", "coordq gossip key"),
-        ("gossip members --seeds a,,b", {}, "invalid-option", "'' is not an address"),
-        ("gossip members", {}, "gossip-unreachable", "Start them with --gossip"),
+        ("worker x --gossip 127.0.0.1:0", NO_FILE, "invalid-setting", "coordq fleet gossip key"),
+        ("fleet gossip members --seeds a,,b", {}, "invalid-option", "'' is not an address"),
+        ("fleet gossip members", {}, "gossip-unreachable", "Start them with --gossip"),
         (MEMBERS, {}, "gossip-unreachable", "answers at 127.0.0.1:1"),
         (MEMBERS, NO_FILE | {"COORDQ_GOSSIP_KEY": "s3cret"}, "invalid-setting", "32 bytes"),
         (MEMBERS, {"COORDQ_GOSSIP_KEY_FILE": "s3cret"}, "invalid-setting", "cannot be read"),
-        ("gossip broadcast {long}", {}, "payload-too-large", "256 bytes, not 258"),
     ],
 )
 def test_bad_input_of_commands(
@@ -216,7 +215,7 @@ def test_bad_input_of_commands(
     says: str,
 ) -> None:
     """Each gets a code and a sentence, which never shows a key."""
-    words = command.format(used=proxy.port, long="ü" * 129).split()
+    words = command.format(used=proxy.port).split()
 
     result = shell(*words, "--json", **environment)
 
@@ -233,6 +232,7 @@ def test_bad_input_of_commands(
         (lambda gossip: gossip.broadcast("\ud800"), "invalid-message", "valid Unicode"),
         (lambda gossip: gossip.set_metadata(load=7), "invalid-option", "printable text"),
         (lambda gossip: gossip.set_metadata(kind="worker"), "invalid-option", "cannot be set"),
+        (lambda gossip: gossip.broadcast("ü" * 129), "payload-too-large", "256 bytes, not 258"),
         (lambda gossip: gossip.events(timeout=-1), "invalid-time", "timeout"),
     ],
 )

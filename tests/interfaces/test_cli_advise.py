@@ -1,4 +1,4 @@
-"""Tests of `coordq advise`."""
+"""Tests of `coordq consensus advise`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.interfaces.conftest import Shell
 
 def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
     """It also says what the strategy does not guarantee."""
-    said = shell(*shlex.split("advise --agents 40 --faults crash --consistency strong"))
+    said = shell(*shlex.split("consensus advise --agents 40 --faults crash --consistency strong"))
 
     assert said.exit_code == 0
     for line in ("strategy\thybrid", "rule\tlarge", "voters\t5", "quorum\t3"):
@@ -43,7 +43,7 @@ def test_advice_has_strategy_sizes_and_reasons(shell: Shell) -> None:
 )
 def test_costs_and_sizes_are_printed(shell: Shell, words: str, line: str) -> None:
     """Each has its own line."""
-    assert line in shell("advise", *shlex.split(words)).stdout.splitlines()
+    assert line in shell("consensus", "advise", *shlex.split(words)).stdout.splitlines()
 
 
 def parse(words: list[str]) -> click.Context:
@@ -62,7 +62,7 @@ def parse(words: list[str]) -> click.Context:
 )  # fmt: skip
 def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
     """Each is parsed by the command itself, and each address names as many voters as advised."""
-    advice = shell.json("advise", "--agents", *needs.split())
+    advice = shell.json("consensus", "advise", "--agents", *needs.split())
     text = "\n".join(advice["setup"])
     commands = re.findall(r"(?:^|\$\()coordq ([^)>|\n]+)", text, re.MULTILINE)
 
@@ -75,7 +75,7 @@ def test_the_printed_commands_exist(shell: Shell, needs: str) -> None:
 
 def test_advice_as_json(shell: Shell) -> None:
     """The fields have the same values."""
-    said = shell.json("advise", "--agents", "7", "--faults", "byzantine")
+    said = shell.json("consensus", "advise", "--agents", "7", "--faults", "byzantine")
 
     assert (said["strategy"], said["voters"], said["quorum"], said["tolerates"]) == (
         "byzantine", 7, 5, 2,
@@ -97,7 +97,7 @@ def test_advice_as_json(shell: Shell) -> None:
 )
 def test_impossible_requirements_are_refused(shell: Shell, words: str, says: str) -> None:
     """The exit code is 2, and Redis is not used."""
-    result = shell("advise", *shlex.split(words), COORDQ_URL="redis://127.0.0.1:1")
+    result = shell("consensus", "advise", *shlex.split(words), COORDQ_URL="redis://127.0.0.1:1")
 
     assert result.exit_code == 2
     assert says in result.stderr

@@ -58,7 +58,7 @@ def test_list_shows_the_state_of_agents(shell: Shell, client: Client) -> None:
     shell("agent", "register", "bob", "--role", "reader")
     shell("agent", "register", "eve")
     shell("agent", "unregister", "eve")
-    shell("agent", "stand-in", "eve", "bob")
+    client.agents.set_stand_in("eve", "bob")
 
     rows = [line.split("\t") for line in shell("agent", "list").stdout.splitlines()[1:]]
 
@@ -74,7 +74,7 @@ def test_list_shows_the_state_of_agents(shell: Shell, client: Client) -> None:
     ]
 
 
-def test_find_applies_all_filters(shell: Shell) -> None:
+def test_list_applies_all_filters(shell: Shell) -> None:
     """Words only change the order."""
     shell("agent", "register", "ann", "--capability", "http", "--interests", "rail and road")
     shell(
@@ -90,33 +90,19 @@ def test_find_applies_all_filters(shell: Shell) -> None:
     )
 
     def names(*words: str) -> list[str]:
-        return [view["name"] for view in shell.json("agent", "find", *words)]
+        return [view["name"] for view in shell.json("agent", "list", *words)]
 
     assert names("road", "rail") == ["ann", "bob"]
     assert names("--capability", "http", "--capability", "pdf") == ["bob"]
     assert names("--limit", "1") == ["ann"]
     assert names("--state", "offline") == []
-    assert shell.json("agent", "find", "--role", "nobody") == []
-
-
-def test_recommend_gives_reasons(shell: Shell) -> None:
-    """JSON has the parts of the score."""
-    shell("agent", "register", "ann", "--task", "read", "--capability", "pdf")
-    shell("agent", "register", "bob", "--task", "read")
-
-    rows = shell("agent", "recommend", "read", "--prefer", "pdf").stdout.splitlines()[1:]
-    (best,) = shell.json("agent", "recommend", "-n", "1")
-
-    assert [row.split("\t")[0] for row in rows] == ["ann", "bob"]
-    assert rows[1].split("\t")[2].startswith("lacks pdf; 0% busy, as it reports; has not run yet")
-    assert set(best["parts"]) == {"match", "free", "success", "speed"}
-    assert shell.json("agent", "recommend", "paint") == []
+    assert shell.json("agent", "list", "--role", "nobody") == []
 
 
 def test_show_has_persona_and_stand_in(shell: Shell, client: Client) -> None:
     """Overridden values are shown, too."""
     host_agents(client, "w1", "ada", "bob")
-    shell("agent", "stand-in", "ada", "bob")
+    client.agents.set_stand_in("ada", "bob")
     shell("agent", "update", "ada", "--weight", "3", "--max-concurrency", "2")
 
     facts = shell("agent", "show", "ada").stdout
@@ -132,17 +118,15 @@ def test_show_has_persona_and_stand_in(shell: Shell, client: Client) -> None:
     assert shell.json("agent", "show", "ada")["stand_in"]["by"] == "bob"
 
 
-def test_overrides_and_stand_ins_are_reset(shell: Shell, client: Client) -> None:
+def test_overrides_are_reset(shell: Shell, client: Client) -> None:
     """The agent's own values apply again."""
     host_agents(client, "w1", "ada", "bob")
-    shell("agent", "stand-in", "ada", "bob")
     shell("agent", "update", "ada", "--weight", "3")
 
     assert shell.line("agent", "update", "ada", "--reset", "weight") == (
         "agent ada is updated: version 3"
     )
-    assert shell.line("agent", "stand-in", "ada", "--end") == "agent ada has no stand-in"
-    assert (client.agents.get("ada").weight, client.agents.stand_ins()) == (1, {})
+    assert client.agents.get("ada").weight == 1
 
 
 @pytest.mark.parametrize(
@@ -162,14 +146,8 @@ def test_overrides_and_stand_ins_are_reset(shell: Shell, client: Client) -> None
         ("register eve --persona '{'", 2),
         ("register eve --expected-version 3", 5),
         ("register eve --ttl soon", 2),
-        ("stand-in ada", 2),
-        ("stand-in ada ada", 5),
-        ("stand-in ada nobody", 3),
-        ("stand-in ada bob --end", 2),
-        ("find --max-load 2", 2),
-        ("find --state lost", 2),
-        ("recommend 'a b'", 2),
-        ("recommend read -n 0", 2),
+        ("list --max-load 2", 2),
+        ("list --state lost", 2),
         ("fnid", 2),
     ],
 )

@@ -1,4 +1,4 @@
-"""Tests of `coordq audit`."""
+"""Tests of `coordq queue audit`."""
 
 from __future__ import annotations
 
@@ -26,29 +26,29 @@ def test_audit_reports_problems_without_changes(
     """The exit code is 1, and the output has the command for the repair."""
     before = stored()
 
-    result = shell("audit")
+    result = shell("queue", "audit")
 
     assert result.exit_code == 1
     assert result.stdout.splitlines()[1:] == [f"{lost}\t{WRONG}"]
-    assert "coordq audit --repair" in result.stderr
+    assert "coordq queue audit --repair" in result.stderr
     assert stored() == before
 
 
 def test_audit_repairs_problems(shell: Shell, client: Client, lost: str) -> None:
     """A second audit finds none."""
-    result = shell("audit", "--repair")
+    result = shell("queue", "audit", "--repair")
 
     assert result.exit_code == 0
     assert result.stdout.splitlines()[1:] == [f"{lost}\t{WRONG}: requeued"]
     assert client.tasks.get(lost).position == 0
-    again = shell("audit")
+    again = shell("queue", "audit")
     assert (again.exit_code, again.stdout) == (0, "")
     assert "no problems" in again.stderr
 
 
 def test_audit_as_json(shell: Shell, lost: str) -> None:
     """Programs get the number of tasks, too."""
-    found = shell.json("audit", "--repair")
+    found = shell.json("queue", "audit", "--repair")
 
     assert found == {
         "tasks": 1,

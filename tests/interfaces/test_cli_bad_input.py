@@ -113,7 +113,7 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     "show of what is no id": (["show", "../../etc"], 3, "task-not-found", "22 characters"),
     "show of nobody": (["show", NOBODY], 3, "task-not-found", "never existed"),
     "why of nobody": (["why", NOBODY], 3, "task-not-found", "never existed"),
-    "logs of nobody": (["logs", NOBODY], 3, "task-not-found", "never existed"),
+    "logs of nobody": (["task", "logs", NOBODY], 3, "task-not-found", "never existed"),
     "result of nobody": (["result", NOBODY], 3, "task-not-found", "never existed"),
     "cancel of nobody": (["cancel", NOBODY], 3, "task-not-found", "never existed"),
     "retry of nobody": (["retry", NOBODY], 3, "task-not-found", "could be retried"),
@@ -137,20 +137,23 @@ BAD: dict[str, tuple[list[str], int, str, str]] = {
     ),
     "a size in words": (["queue", "set", "mail", "--max-bytes", "big"], 2, "usage", "64MB"),
     "pause of a bad name": (["queue", "pause", "a b"], 2, "invalid-name", "queue name"),
-    "requeue without a choice": (["dead-letter", "requeue"], 2, "usage", "Select dead letters"),
+    "requeue without a choice": (
+        ["queue", "dead-letter", "requeue"],
+        2,
+        "usage",
+        "Select dead letters",
+    ),
     "requeue of ids and all": (
-        ["dead-letter", "requeue", NOBODY, "--all"],
+        ["queue", "dead-letter", "requeue", NOBODY, "--all"],
         2,
         "usage",
         "either ids, or",
     ),
-    "an unknown kind of event": (["events", "--kind", "exploded"], 2, "usage", "crashed"),
-    "drain of nobody": (["workers", "drain", "web-9"], 3, "worker-not-found", "web-9"),
+    "an unknown kind of event": (["task", "events", "--kind", "exploded"], 2, "usage", "crashed"),
+    "drain of nobody": (["fleet", "workers", "drain", "web-9"], 3, "worker-not-found", "web-9"),
     "an unknown command": (["dance"], 2, "usage", "no command 'dance'"),
     "a command of Celery": (["revoke"], 2, "usage", "did you mean 'cancel'"),
     "a list of the memory": (["memory", "list"], 2, "usage", "did you mean 'memory search'"),
-    "its short name": (["memory", "ls"], 2, "usage", "did you mean 'memory search'"),
-    "an unknown shell": (["completion", "cmd"], 2, "usage", "bash"),
     "a worker on nothing": (["worker", "/no/such/workers.py"], 1, "", ""),
     "a worker with a lease below its beat": (
         ["worker", "x", "--lease", "1s"],
@@ -273,7 +276,7 @@ def test_unexpected_errors_are_one_line(shell: Shell, monkeypatch: pytest.Monkey
 def test_ctrl_c_is_quiet(shell: Shell, client: Client) -> None:
     """The exit code is 130, as shells expect, and there is no traceback."""
     client.tasks.enqueue("echo", {})
-    command = [sys.executable, "-u", "-m", "coordq", "events", "-f"]
+    command = [sys.executable, "-u", "-m", "coordq", "task", "events", "-f"]
     with subprocess.Popen(
         command, env=shell.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     ) as process:

@@ -103,7 +103,6 @@ def test_channels_and_groups_are_listed_and_shown(shell: Shell, client: Client) 
     client.bus.send("ada", {})
 
     assert {row["name"] for row in shell.json("bus", "list")} == {"orders.created", "@ada"}
-    assert [row["name"] for row in shell.json("bus", "topics")] == ["orders.created"]
     assert "groups\tkeeper" in shell("bus", "show", "orders.created").stdout
     assert "keeper\torders.*\t0\t0" in shell("bus", "groups").stdout
     assert "@ada\tits mailbox" in shell("bus", "groups", "@ada").stdout
@@ -231,65 +230,3 @@ def test_errors_as_json(shell: Shell) -> None:
     done = shell("bus", "publish", "a b", "--json")
 
     assert json.loads(done.stderr)["error"]["code"] == "invalid-topic"
-
-
-# -- to whom it concerns ------------------------------------------------------------------------
-
-
-def register_agents(client: Client) -> None:
-    """Register two agents with interests, and three mailboxes."""
-    client.agents.register("ann", interests="Refunds and invoices. Wrong charges on a card")
-    client.agents.register("bob", interests="late delivery of parcels")
-    for name in ("ann", "bob", "support"):
-        client.bus.add_group(ConsumerGroup(f"@{name}"))
-
-
-def test_publish_by_text(shell: Shell, client: Client) -> None:
-    """Ids and names go to stdout, the reasons to stderr. The text is the default body."""
-    register_agents(client)
-    text = "there is a wrong charge on my card"
-
-    done = shell("bus", "publish", "--route", text)
-    told = shell.json("bus", "publish", "--route", text, "order=17", "--top", "3")
-
-    message_id, _, name = done.stdout.strip().partition("  ")
-    assert name == "ann"
-    assert "ann: " in done.stderr
-    assert "is needed" in done.stderr
-    assert [one["to"] for one in told["sent"]] == ["ann"]
-    assert told["decision"]["candidates"][0]["phrase"] == "Wrong charges on a card"
-    with client.bus.subscribe("@ann") as box:
-        first, second = box.receive_many(2, 10)
-    assert (first.message.id, first.body, second.body) == (message_id, text, {"order": 17})
-
-
-def test_publish_by_text_without_a_match(shell: Shell, client: Client) -> None:
-    """The exit code is 3, unless there is a fallback."""
-    register_agents(client)
-
-    failed = shell("bus", "publish", "--route", "sing a song")
-    done = shell("bus", "publish", "--route", "sing a song", "--fallback", "support")
-
-    assert failed.exit_code == 3
-    assert "No agent is similar enough" in failed.stderr
-    assert done.stdout.strip().endswith("  support")
-
-
-@pytest.mark.parametrize(
-    ("words", "told"),
-    [
-        (["news", "--top", "2"], "--top needs --route"),
-        (["news", "--fallback", "support"], "--fallback needs --route"),
-        (["--route", "a text", "--file", "-"], "cannot be combined with --route"),
-        (["--route", "a text", "--top", "99"], "from 1 to 16"),
-        (["--route", "a text", "--threshold", "7"], "from -1 to 1"),
-        (["--route", "a text", "--embedder", "bert"], "no embedder 'bert'"),
-        (["--route", " "], "is empty"),
-    ],
-)
-def test_routing_options_are_checked(shell: Shell, words: list[str], told: str) -> None:
-    """Nothing is sent."""
-    failed = shell("bus", "publish", *words)
-
-    assert failed.exit_code == 2
-    assert told in failed.stderr

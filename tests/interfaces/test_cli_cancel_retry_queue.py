@@ -52,25 +52,29 @@ def test_dead_letters_are_listed_requeued_and_purged(
     """Filters select them."""
     first, second, third = dead_letter(), dead_letter("parse"), dead_letter(queue="mail")
 
-    assert [task["id"] for task in shell.json("dead-letter", "list", "--name", "parse")] == [second]
-    assert shell.json("dead-letter", "requeue", first) == {"requeued": 1}
+    assert [
+        task["id"] for task in shell.json("queue", "dead-letter", "list", "--name", "parse")
+    ] == [second]
+    assert shell.json("queue", "dead-letter", "requeue", first) == {"requeued": 1}
     assert client.tasks.get(first).state == "ready"
-    assert shell.json("dead-letter", "purge", "--queue", "mail", "--yes") == {"deleted": 1}
+    assert shell.json("queue", "dead-letter", "purge", "--queue", "mail", "--yes") == {"deleted": 1}
     assert shell("show", third).exit_code == 3
-    assert shell.json("dead-letter", "requeue", "--all") == {"requeued": 1}
+    assert shell.json("queue", "dead-letter", "requeue", "--all") == {"requeued": 1}
 
 
 def test_purge_by_age(shell: Shell, dead_letter: DeadLetter) -> None:
     """Recent dead letters stay."""
     dead_letter()
 
-    assert shell.json("dead-letter", "purge", "--older-than", "1d", "--yes") == {"deleted": 0}
-    assert shell.json("dead-letter", "purge", "--all", "--yes") == {"deleted": 1}
+    assert shell.json("queue", "dead-letter", "purge", "--older-than", "1d", "--yes") == {
+        "deleted": 0
+    }
+    assert shell.json("queue", "dead-letter", "purge", "--all", "--yes") == {"deleted": 1}
 
 
 def test_requeue_reports_unknown_ids(shell: Shell, dead_letter: DeadLetter) -> None:
     """The other dead letters are still requeued."""
-    result = shell("dead-letter", "requeue", dead_letter(), "0" * 22)
+    result = shell("queue", "dead-letter", "requeue", dead_letter(), "0" * 22)
 
     assert result.exit_code == 3
     assert "requeued 1" in result.stdout
@@ -115,8 +119,8 @@ def test_purge_a_queue(shell: Shell, client: Client) -> None:
     "words",
     [
         ["queue", "purge", "default"],
-        ["dead-letter", "purge", "--all"],
-        ["workers", "stop", "web-1"],
+        ["queue", "dead-letter", "purge", "--all"],
+        ["fleet", "workers", "stop", "web-1"],
         ["cancel", "0" * 22, "1" * 22],
     ],
 )
@@ -137,24 +141,30 @@ def test_confirmation_by_variable(shell: Shell, dead_letter: DeadLetter) -> None
     """Like every other option."""
     dead_letter()
 
-    assert shell("dead-letter", "purge", "--all", COORDQ_DEAD_LETTER_PURGE_YES="1").exit_code == 0
+    assert (
+        shell(
+            "queue", "dead-letter", "purge", "--all", COORDQ_QUEUE_DEAD_LETTER_PURGE_YES="1"
+        ).exit_code
+        == 0
+    )
 
 
 def test_tenants(shell: Shell, client: Client) -> None:
-    """They are listed, get weights, and are deleted."""
+    """They are listed, and get weights."""
     shell("enqueue", "echo", "--tenant", "acme")
 
-    assert shell("tenant", "weight", "acme", "2.5").stdout == "tenant acme has the weight 2.5\n"
-    listed = shell.json("tenant", "list")
+    assert (
+        shell("queue", "tenant", "weight", "acme", "2.5").stdout
+        == "tenant acme has the weight 2.5\n"
+    )
+    listed = shell.json("queue", "tenant", "list")
     assert listed == [{"name": "acme", "weight": 2.5, "started": 0, "backlog": 1, "queues": {}}]
-    assert "acme" in shell("tenant", "list").stdout
-    assert shell.json("tenant", "delete", "acme") == {"name": "acme", "deleted": True}
-    assert client.tenants.get("acme").weight == 1
+    assert "acme" in shell("queue", "tenant", "list").stdout
+    assert client.tenants.get("acme").weight == 2.5
 
 
 def test_bad_tenants_are_refused(shell: Shell) -> None:
     """The exit codes tell the reasons."""
-    assert shell("tenant", "weight", "acme", "nan").exit_code == 2
-    assert shell("tenant", "weight", "a~b", "1").exit_code == 2
-    assert shell("tenant", "delete", "nobody").exit_code == 3
+    assert shell("queue", "tenant", "weight", "acme", "nan").exit_code == 2
+    assert shell("queue", "tenant", "weight", "a~b", "1").exit_code == 2
     assert shell("enqueue", "echo", "--tenant", "").exit_code == 2

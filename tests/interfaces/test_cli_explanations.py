@@ -118,7 +118,8 @@ def test_stalled_workers_are_not_called_draining(shell: Shell, client: Client) -
 
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize(
-    "command", ["dead-letter requeue --all", "dead-letter requeue {} --json", "retry {}"]
+    "command",
+    ["queue dead-letter requeue --all", "queue dead-letter requeue {} --json", "retry {}"],
 )
 def test_a_requeued_step_continues_its_flow(
     shell: Shell, client: Client, command: str, others: int
@@ -180,7 +181,7 @@ def test_why_names_the_task_for_which_a_record_is_kept(shell: Shell, client: Cli
     (child,) = client.tasks.list(state="failed")
     assert shell.line("why", child.id).endswith(f"{parent.id}, which spawned it or waited for it.")
 
-    shell.line("dead-letter", "purge", "--all", "--yes")
+    shell.line("queue", "dead-letter", "purge", "--all", "--yes")
 
     assert "It was purged, and is deleted when" in shell.line("why", child.id)
 

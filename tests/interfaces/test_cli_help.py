@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import click
 import pytest
 
 import coordq
-from coordq.interfaces.cli.click_base import LazyGroup
+from coordq.interfaces.cli.click_base import LazyGroup, all_commands
 from coordq.interfaces.cli.root import cli
 from coordq.interfaces.cli.workers.fleet import fleet_command
 from tests.interfaces.conftest import Shell
@@ -28,12 +27,12 @@ COMMAND_FLAGS = {
     "show": "",
     "result": "--timeout",
     "why": "",
-    "logs": "--follow",
+    "task logs": "--follow",
     "cancel": "--reason --yes",
     "retry": "",
-    "dead-letter list": "--queue --name --older-than --limit",
-    "dead-letter requeue": "--queue --name --all",
-    "dead-letter purge": "--queue --name --older-than --all --yes",
+    "queue dead-letter list": "--queue --name --older-than --limit",
+    "queue dead-letter requeue": "--queue --name --all",
+    "queue dead-letter purge": "--queue --name --older-than --all --yes",
     "schedule add": "--every --cron --tz --overlap --missed --start --end --jitter --paused "
     "--replace --args --queue --priority --max-attempts --backoff --timeout --expires "
     "--total-timeout --result-ttl --role --capability --on-full --header",
@@ -49,17 +48,16 @@ COMMAND_FLAGS = {
     "queue resume": "",
     "queue set": "--max-backlog --resume-at --max-bytes --strict-priority --aged",
     "queue purge": "--yes",
-    "tenant list": "",
-    "tenant weight": "",
-    "tenant delete": "",
+    "queue tenant list": "",
+    "queue tenant weight": "",
     "stats": "",
     "top": "--interval --once",
-    "events": "--follow --lines --since --kind --queue --name --id",
-    "workers": "",
-    "workers list": "",
-    "workers drain": "",
-    "workers stop": "--yes",
-    "workers dump-stacks": "",
+    "task events": "--follow --lines --since --kind --queue --name --id",
+    "fleet workers": "",
+    "fleet workers list": "",
+    "fleet workers drain": "",
+    "fleet workers stop": "--yes",
+    "fleet workers dump-stacks": "",
     "supervisor": "--name --zone --leader-lease --on-minority --audit-every --dead-retention "
     "--event-retention --health-port --health-host --log-format --log-level",
     "fleet up": "--name --check --log-format --log-level",
@@ -68,23 +66,11 @@ COMMAND_FLAGS = {
     "fleet drain": "--name --timeout",
     "fleet down": "--name --timeout",
     "doctor": "--strict",
-    "init": "",
+    "fleet init": "",
     "dev": "--processes --queues",
     "demo": "--path --processes --kill --no-kill --limit",
-    "version": "",
 }
 COMMON = {"--url", "--namespace", "--json", "--redis-timeout"}
-
-
-def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Command]]:
-    """Every command under a group, with its full name."""
-    ctx = click.Context(group)
-    for name in group.list_commands(ctx):
-        command = group.get_command(ctx, name)
-        assert command is not None
-        yield f"{path} {name}".strip(), command
-        if isinstance(command, click.Group):
-            yield from commands(command, f"{path} {name}".strip())
 
 
 def flags(command: click.Command) -> set[str]:
@@ -96,7 +82,7 @@ def flags(command: click.Command) -> set[str]:
 @pytest.mark.parametrize("name", COMMAND_FLAGS)
 def test_every_documented_command_has_its_flags(shell: Shell, name: str) -> None:
     """Scripts depend on these names, so none may be removed or misspelt."""
-    command = dict(commands(cli))[name]
+    command = dict(all_commands(cli))[name]
 
     assert set(COMMAND_FLAGS[name].split()) | COMMON <= flags(command)
     assert shell(*name.split(), "-h").exit_code == 0
@@ -112,15 +98,21 @@ def test_the_list_of_commands_has_the_first_sentence_of_their_help(group: LazyGr
         assert (command.help or "").split("\n\n")[0].split() == spec.help.split()
 
 
+def test_the_command_line_stays_small() -> None:
+    """People find a command by reading the help, which stops working when there are hundreds."""
+    commands = [path for path, one in all_commands(cli) if not isinstance(one, click.Group)]
+
+    assert len({path.split()[0] for path in commands}) <= 32
+    assert len(commands) <= 150
+
+
 @pytest.mark.parametrize(
-    ("alias", "name"),
-    [("ls", "list"), ("dead ls", "dead-letter list"), ("limit rm", "limit delete")],
+    ("words", "meant"),
+    [("logs", "task logs"), ("limit", "queue limit"), ("beat", "supervisor")],
 )
-def test_short_names_are_aliases(shell: Shell, alias: str, name: str) -> None:
-    """They work, but only the full name is in the help and in the names of variables."""
-    assert shell(*alias.split(), "-h").stdout == shell(*name.split(), "-h").stdout
-    *group, short = alias.split()
-    assert short not in shell(*group, "-h").stdout.split()
+def test_a_command_in_another_place_is_suggested(shell: Shell, words: str, meant: str) -> None:
+    """Users of kubectl and Celery try the names that they know."""
+    assert f"did you mean {meant!r}?" in shell(words).stderr
 
 
 def test_every_flag_is_set_by_a_variable_of_its_name(shell: Shell) -> None:
@@ -134,7 +126,7 @@ def test_every_flag_is_set_by_a_variable_of_its_name(shell: Shell) -> None:
 
 def test_a_variable_is_named_after_its_flag() -> None:
     """--help promises this for all options: COORDQ_WORKER_HEARTBEAT_INTERVAL, not ..._S."""
-    for path, command in commands(cli):
+    for path, command in all_commands(cli):
         for option in (param for param in command.params if isinstance(param, click.Option)):
             if option.allow_from_autoenv and option.name != "version":
                 longest = max(option.opts, key=len)
@@ -178,12 +170,9 @@ def test_an_unknown_subcommand_gets_a_suggestion(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("name", ["bash", "zsh", "fish"])
-def test_completion_prints_a_script(shell: Shell, name: str) -> None:
-    """The script must call coordq with the completion variable."""
-    result = shell("completion", name)
-
-    assert result.exit_code == 0
-    assert "_COORDQ_COMPLETE" in result.stdout
+def test_a_completion_script_is_printed(shell: Shell, name: str) -> None:
+    """The documentation tells people to load it in their shell."""
+    assert "_COORDQ_COMPLETE" in shell(_COORDQ_COMPLETE=f"{name}_source").stdout
 
 
 def test_completion_completes() -> None:
@@ -204,7 +193,6 @@ def test_completion_completes() -> None:
     assert done.stdout.strip() == "plain,enqueue"
 
 
-def test_version_option_and_command(shell: Shell) -> None:
+def test_version_option(shell: Shell) -> None:
     """Bug reports start with it."""
     assert coordq.__version__ in shell("--version").stdout
-    assert shell.json("version")["coordq"] == coordq.__version__

@@ -34,11 +34,11 @@ FILES = {
     "number.toml": ("a = 0x" + "f" * 10_000, "digits"),
 }
 BY_FORMAT = {
-    ".yaml": ["flow run {}", "topology validate --file {}"],
+    ".yaml": ["flow run {}", "fleet topology set --file {}"],
     ".json": ["flow run {}"],
     ".toml": ["fleet up {}"],
 }
-ANY_FORMAT = ["route text --routes {}", "route test {}"]
+ANY_FORMAT = ["agent route text --routes {}"]
 PAYLOADS = [
     "enqueue a --file {}",
     "enqueue a --args @{}",

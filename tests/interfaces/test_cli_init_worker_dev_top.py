@@ -1,4 +1,4 @@
-"""Tests of `coordq init`, `worker`, `dev` and `top`, some of them on a terminal."""
+"""Tests of `coordq fleet init`, `worker`, `dev` and `top`, some of them on a terminal."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def running(words: list[str], shell: Shell, folder: Path) -> Iterator[subprocess
 
 def test_init_creates_workers_and_readme(shell: Shell, tmp_path: Path) -> None:
     """The README and the output say how to start."""
-    result = shell("init", str(tmp_path / "shop"))
+    result = shell("fleet", "init", str(tmp_path / "shop"))
 
     assert result.exit_code == 0
     assert (tmp_path / "shop" / "workers" / "echo.py").is_file()
@@ -145,7 +145,7 @@ def test_init_creates_workers_and_readme(shell: Shell, tmp_path: Path) -> None:
 
 def test_init_creates_a_valid_fleet_file(shell: Shell, tmp_path: Path) -> None:
     """For any name of the folder."""
-    shell("init", str(tmp_path / "my shop: new"))
+    shell("fleet", "init", str(tmp_path / "my shop: new"))
     seen = shell.json("fleet", "up", str(tmp_path / "my shop: new" / "fleet.toml"), "--check")
 
     assert seen["name"] == "my-shop--new"
@@ -155,7 +155,7 @@ def test_init_creates_a_valid_fleet_file(shell: Shell, tmp_path: Path) -> None:
 def test_init_overwrites_nothing(shell: Shell, tmp_path: Path) -> None:
     """It refuses before it writes any file."""
     (tmp_path / "README.md").write_text("mine")
-    result = shell("init", str(tmp_path))
+    result = shell("fleet", "init", str(tmp_path))
 
     assert result.exit_code == 5
     assert "exists already" in result.stderr
@@ -167,13 +167,13 @@ def test_init_needs_a_writable_folder(shell: Shell, tmp_path: Path) -> None:
     """The exit code is 2."""
     (tmp_path / "file").write_text("")
 
-    assert shell("init", str(tmp_path / "file")).exit_code == 2
-    assert shell("init", "/proc/nowhere").exit_code == 2
+    assert shell("fleet", "init", str(tmp_path / "file")).exit_code == 2
+    assert shell("fleet", "init", "/proc/nowhere").exit_code == 2
 
 
 def test_worker_runs_a_task(shell: Shell, tmp_path: Path) -> None:
     """After `init` and `enqueue`."""
-    shell("init", str(tmp_path))
+    shell("fleet", "init", str(tmp_path))
     task_id = shell.line("enqueue", "echo", "text=hi")
     done = subprocess.run(
         [*COORDQ, "worker", "--burst", "--lease", "6s", "--label", "a=b", "--zone", "rack-1"],
@@ -220,7 +220,7 @@ def test_worker_with_broken_targets(shell: Shell, tmp_path: Path) -> None:
 
 def test_dev_starts_and_ends_all_processes(shell: Shell, client: Client, tmp_path: Path) -> None:
     """Ctrl-C leaves nothing behind."""
-    shell("init", str(tmp_path))
+    shell("fleet", "init", str(tmp_path))
     with running(["dev"], shell, tmp_path) as process:
         (worker,) = wait_until(client.workers.list, what="dev's worker")
         (supervisor,) = wait_until(lambda: supervisors(client), what="its supervisor")
@@ -280,7 +280,7 @@ def test_dev_shows_a_live_view(
     screen: Callable[..., Screen], shell: Shell, client: Client, tmp_path: Path
 ) -> None:
     """With the output of the worker above it; q ends it."""
-    shell("init", str(tmp_path))
+    shell("fleet", "init", str(tmp_path))
     view = screen("dev", str(tmp_path / "workers"))
     wait_until(client.workers.list, what="dev's worker")
     shell.line("enqueue", "echo", "text=hi", "--wait")

@@ -1,4 +1,4 @@
-"""Tests of `coordq limit`."""
+"""Tests of `coordq queue limit`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_set_passes_all_options(shell: Shell, client: Client) -> None:
     """Each option reaches the limit."""
     words = "openai --rate 100/min --burst 5 --concurrency 4 --on-conflict skip --budget 50/day"
 
-    said = shell.line("limit", "set", *shlex.split(words))
+    said = shell.line("queue", "limit", "set", *shlex.split(words))
 
     made = client.limits.get("openai").limit
     assert said.startswith(
@@ -42,36 +42,36 @@ def test_enqueue_with_limits_and_cost(shell: Shell, client: Client) -> None:
 
 def test_limits_are_listed_and_shown(shell: Shell) -> None:
     """As a table, as fields, and as JSON."""
-    shell("limit", "set", "queue:slow", "--concurrency", "2")
-    shell("limit", "pause", "openai", "--duration", "2h")
+    shell("queue", "limit", "set", "queue:slow", "--concurrency", "2")
+    shell("queue", "limit", "pause", "openai", "--duration", "2h")
 
-    listed = shell("limit", "list").stdout
+    listed = shell("queue", "limit", "list").stdout
     assert "queue:slow\t2 at once\t0\t0\tnow" in listed
     assert "openai\tanything\t0\t0\tpaused for 1h" in listed
-    assert "allows\t2 at once" in shell("limit", "show", "queue:slow").stdout
-    (openai, queue) = shell.json("limit", "list")
+    assert "allows\t2 at once" in shell("queue", "limit", "show", "queue:slow").stdout
+    (openai, queue) = shell.json("queue", "limit", "list")
     assert (openai["slot"], queue["limit"]["concurrency"]) == ("openai", 2)
 
 
 def test_pause_and_resume(shell: Shell, client: Client) -> None:
     """A pause without a duration lasts until it is resumed."""
-    assert shell.line("limit", "pause", "openai") == "limit openai is paused"
+    assert shell.line("queue", "limit", "pause", "openai") == "limit openai is paused"
     assert client.limits.get("openai").paused_ms is None
-    assert shell.line("limit", "resume", "openai") == "limit openai is resumed"
+    assert shell.line("queue", "limit", "resume", "openai") == "limit openai is resumed"
     assert client.limits.list() == []
 
 
 @pytest.mark.parametrize(
     ("words", "code", "says"),
     [
-        ("limit set openai", 2, "limits nothing"),
-        ("limit set openai --rate 5/fortnight", 2, "not a unit of time"),
-        ("limit set openai --concurrency two", 2, "two"),
-        ("limit set once --concurrency 1", 2, "coordq's own"),
-        ("limit set 'bad name' --rate 5/s", 2, "not allowed"),
-        ("limit show nothing", 3, "no limit 'nothing'"),
-        ("limit delete nothing", 3, "no limit 'nothing'"),
-        ("limit pause openai --duration soon", 2, "not a duration"),
+        ("queue limit set openai", 2, "limits nothing"),
+        ("queue limit set openai --rate 5/fortnight", 2, "not a unit of time"),
+        ("queue limit set openai --concurrency two", 2, "two"),
+        ("queue limit set once --concurrency 1", 2, "coordq's own"),
+        ("queue limit set 'bad name' --rate 5/s", 2, "not allowed"),
+        ("queue limit show nothing", 3, "no limit 'nothing'"),
+        ("queue limit delete nothing", 3, "no limit 'nothing'"),
+        ("queue limit pause openai --duration soon", 2, "not a duration"),
         ("enqueue ask --limit queue:default", 2, "without naming"),
         ("enqueue ask --cost lots", 2, "lots"),
         ("enqueue ask --unique k --on-duplicate throttle", 2, "unique_for"),

@@ -97,8 +97,10 @@ def test_logs(shell: Shell, client: Client) -> None:
     claim = client.tasks.claim(handle.id, me="hand")
     client.engine.run(append_output(claim.key, lines=["one", "\x1b]0;evil\x07two"]))
 
-    assert shell("logs", handle.id).stdout == "one\n\\x1b]0;evil\\x07two\n"
-    assert json.loads(shell("logs", handle.id, "--json").stdout.splitlines()[0]) == {"line": "one"}
+    assert shell("task", "logs", handle.id).stdout == "one\n\\x1b]0;evil\\x07two\n"
+    assert json.loads(shell("task", "logs", handle.id, "--json").stdout.splitlines()[0]) == {
+        "line": "one"
+    }
 
 
 def test_logs_follow_until_the_end(shell: Shell, client: Client) -> None:
@@ -106,7 +108,7 @@ def test_logs_follow_until_the_end(shell: Shell, client: Client) -> None:
     handle = client.tasks.enqueue("echo", {})
     claim = client.tasks.claim(handle.id, me="hand")
     client.engine.run(append_output(claim.key, lines=["first"]))
-    command = [sys.executable, "-u", "-m", "coordq", "logs", handle.id, "-f"]
+    command = [sys.executable, "-u", "-m", "coordq", "task", "logs", handle.id, "-f"]
     environment = {**shell.environment, "PYTHONUNBUFFERED": "1"}
 
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as follower:
@@ -158,7 +160,7 @@ def test_events_are_filtered(shell: Shell, client: Client, dead_letter: Callable
     dead = dead_letter()
 
     def found(*words: str) -> list[str]:
-        lines = shell("events", "--json", *words).stdout.splitlines()
+        lines = shell("task", "events", "--json", *words).stdout.splitlines()
         return [json.loads(line)["event"] for line in lines]
 
     assert found() == ["ready", "ready", "running", "failed"]
@@ -173,7 +175,7 @@ def test_events_are_filtered(shell: Shell, client: Client, dead_letter: Callable
 def test_events_follow(shell: Shell, client: Client) -> None:
     """No event is lost or printed twice."""
     first = client.tasks.enqueue("echo", {}).id
-    command = [sys.executable, "-u", "-m", "coordq", "events", "-f", "--json"]
+    command = [sys.executable, "-u", "-m", "coordq", "task", "events", "-f", "--json"]
 
     with subprocess.Popen(
         command, env=shell.environment, stdout=subprocess.PIPE, text=True
@@ -189,7 +191,7 @@ def test_events_of_a_cluster_are_sorted(cluster_url: str, namespace: str) -> Non
     """Each shard has its own stream."""
     shell = Shell(f"{cluster_url}?shards=4", namespace)
     ids = [shell.line("enqueue", "echo", f"n={at}") for at in range(8)]
-    command = [sys.executable, "-u", "-m", "coordq", "events", "-f", "--json"]
+    command = [sys.executable, "-u", "-m", "coordq", "task", "events", "-f", "--json"]
 
     with subprocess.Popen(
         command, env=shell.environment, stdout=subprocess.PIPE, text=True
@@ -212,12 +214,14 @@ def test_workers_are_listed_and_controlled(shell: Shell, client: Client) -> None
     info = {"state": "running", "running": 2, "concurrency": 8, "queues": ["default"], "agents": []}
     client.engine.run(heartbeat(0, HeartbeatRequest("web-1", info=json.dumps(info).encode())))
 
-    assert shell.json("workers")[0]["name"] == "web-1"
+    assert shell.json("fleet", "workers")[0]["name"] == "web-1"
     assert (
-        shell("workers", "list").stdout.splitlines()[1].startswith("web-1\trunning\thealthy\t2\t8")
+        shell("fleet", "workers", "list")
+        .stdout.splitlines()[1]
+        .startswith("web-1\trunning\thealthy\t2\t8")
     )
-    assert shell("workers", "drain", "web-1").exit_code == 0
-    assert shell("workers", "stop", "web-1", "--yes").exit_code == 0
+    assert shell("fleet", "workers", "drain", "web-1").exit_code == 0
+    assert shell("fleet", "workers", "stop", "web-1", "--yes").exit_code == 0
     inbox = keys.inbox(keys.root(client.namespace, 0), "web-1")
     orders = client.engine.execute(0, "LRANGE", inbox, 0, -1)
     assert [json.loads(order) for order in orders] == [{"do": "drain"}, {"do": "stop"}]
@@ -232,7 +236,7 @@ def test_worker_info_of_other_versions() -> None:
 def test_a_broken_pipe_is_quiet(shell: Shell, client: Client) -> None:
     """`coordq list | head -1` prints no error."""
     client.tasks.enqueue_many([("echo", {"n": at}) for at in range(3000)])
-    command = f"{sys.executable} -m coordq ls --limit 3000 | head -1"
+    command = f"{sys.executable} -m coordq list --limit 3000 | head -1"
     environment = {**shell.environment, "PATH": "/usr/bin:/bin"}
     done = subprocess.run(
         ["sh", "-c", command], env=environment, capture_output=True, text=True, check=True

@@ -69,17 +69,6 @@ def test_search_applies_every_filter(shell: Shell, client: Client) -> None:
     assert "The deploy failed" in shell(*words("search deploy")).stdout
 
 
-def test_supersede_keeps_what_is_not_given(shell: Shell, client: Client) -> None:
-    """The defaults of `add` must not overwrite the old entry's type and tags."""
-    old = client.memory.add("The port is 80", "semantic", 0.8, ["net"]).id
-
-    new = shell.json(*words(f"supersede {old} 'The port is 443'"))["entry"]
-
-    assert (new["type"], new["importance"], new["tags"]) == ("semantic", 0.8, ["net"])
-    assert found(shell, "port") == [new["id"]]
-    assert new["id"] in shell(*words(f"show {old}")).stdout
-
-
 def test_show_explains_the_tier(shell: Shell, client: Client) -> None:
     """Looking at an entry is no use of it, so it does not change the explanation."""
     entry_id = client.memory.add("fact").id
@@ -89,14 +78,6 @@ def test_show_explains_the_tier(shell: Shell, client: Client) -> None:
 
     assert (shown["content"], shown["uses"], shown["explanation"]["tier"]) == ("fact", 0, "warm")
     assert any(line.startswith("why") for line in lines)
-
-
-def test_adopting_a_cold_store_needs_confirmation(shell: Shell, tmp_path: Path) -> None:
-    """It gives up the entries of the old one."""
-    shell.environment["COORDQ_MEMORY_STORE"] = f"sqlite://{tmp_path}"
-
-    assert "add --yes" in shell(*words("adopt-cold-store")).stderr
-    assert str(tmp_path) in shell.json(*words("adopt-cold-store --yes"))["cold_store"]
 
 
 def test_forget_goes_on_after_a_missing_entry(shell: Shell, client: Client) -> None:
@@ -110,36 +91,7 @@ def test_forget_goes_on_after_a_missing_entry(shell: Shell, client: Client) -> N
     assert found(shell, "") == []
 
 
-def test_trace_takes_a_number_or_a_list(shell: Shell, tmp_path: Path) -> None:
-    """Not every agent keeps its drafts."""
-    (tmp_path / "steps").write_text('["draft", {"score": 1}]')
-    line = "trace t1 done --duration 1.5s --iterations"
-
-    counted = shell.json(*words(f"{line} 3 --failure"))["entry"]["data"]
-    listed = shell.json(*words(line), f"@{tmp_path / 'steps'}")["entry"]["data"]
-
-    assert (counted["iteration_count"], counted["success"]) == (3, False)
-    assert (listed["iterations"], listed["duration_ms"]) == (["draft", {"score": 1}], 1500)
-
-
-def test_decisions_are_shown_with_their_dissent(shell: Shell) -> None:
-    """The reason of a minority is what a later reader looks for."""
-    shell.line(*words("consensus 'Use Postgres' --for ada --against 'bob=cost=2x' --rationale SQL"))
-    shell.line(*words("""consensus 'Use Rust' --votes '{"for": 3, "against": 1}'"""))
-
-    lines = shell(*words("search-consensus postgres")).stdout.splitlines()
-    agreed = shell.json(*words("search-consensus --min-agreement 0.7"))
-
-    assert lines[1:] == [
-        "  1 for, 1 against",
-        "  rationale: SQL",
-        "  against  bob: cost=2x",
-        "  for      ada",
-    ]
-    assert [(one["decision"], one["agreement"]) for one in agreed] == [("Use Rust", 0.75)]
-
-
-def test_stats_and_embed_count_entries(shell: Shell, client: Client) -> None:
+def test_stats_count_entries(shell: Shell, client: Client) -> None:
     """The statistics are where a user finds scopes and namespaces."""
     client.memory.add("fact", scope="team:web")
     client.memory.using("shop").add("fact")
@@ -148,7 +100,6 @@ def test_stats_and_embed_count_entries(shell: Shell, client: Client) -> None:
 
     assert (stats["warm"], stats["scopes"]) == (1, {"team:web": 1})
     assert "default 1, shop 1" in shell(*words("stats")).stdout
-    assert shell.json(*words("embed --embedder lexical")) == {"embedded": 2}
 
 
 def test_entries_cannot_control_the_terminal(shell: Shell, client: Client) -> None:
@@ -156,7 +107,7 @@ def test_entries_cannot_control_the_terminal(shell: Shell, client: Client) -> No
     text = "evil\x1b]0;title\x07"
     added = client.memory.consensus(text, [{"agent": text, "agrees": True, "reason": text}], text)
 
-    for line in ("search", "search-consensus", f"show {added.id}"):
+    for line in ("search", f"show {added.id}"):
         output = shell(*words(line)).stdout
         assert "evil" in output
         assert not {"\x1b", "\x07"} & set(output)
@@ -173,13 +124,7 @@ def test_entries_cannot_control_the_terminal(shell: Shell, client: Client) -> No
         ("add x --data @nowhere", "invalid-memory-entry", "nowhere"),
         ("add x --memory-namespace 'a b'", "invalid-name", "memory namespace"),
         ("search x --limit 0", "invalid-option", "limit"),
-        ("search-consensus --min-agreement 60", "invalid-option", "min_agreement"),
         (f"show {UNKNOWN}", "memory-entry-not-found", UNKNOWN),
-        (f"supersede {UNKNOWN} x", "memory-entry-not-found", UNKNOWN),
-        ("trace t x --duration 1s --iterations -1", "invalid-memory-entry", "their number"),
-        ("consensus x", "usage", "Give the votes"),
-        ("consensus x --for 3 --against 1", "usage", "Give counts with --votes"),
-        ("consensus x --for ada --against ada", "invalid-memory-entry", "'ada' votes more"),
     ],
 )
 def test_bad_input_stores_nothing(
@@ -191,9 +136,3 @@ def test_bad_input_stores_nothing(
     assert error["code"] == code
     assert message in error["message"]
     assert client.memory.namespaces() == {}
-
-
-def test_embed_without_an_embedder_says_so(shell: Shell) -> None:
-    """A bare 0 would look as if all entries had their vectors."""
-    assert "coordq[semantic]" in shell(*words("embed --embedder none")).stderr
-    assert not shell(*words("embed --embedder lexical")).stderr

@@ -1,4 +1,4 @@
-"""Tests of `coordq progress`."""
+"""Tests of `coordq task progress`."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_progress_of_a_flow(shell: Shell, client: Client) -> None:
     succeed(client, claim_task(client, "read"), 1)
     report_progress(client, claim_task(client, "read"), 3, 4)
 
-    lines = shell("progress", flow.id).stdout.splitlines()
+    lines = shell("task", "progress", flow.id).stdout.splitlines()
 
     assert lines[0].startswith(f"audit {flow.id}   20 %  1 of 5 have ended: 1 succeeded, ")
     assert "waits for publish" in lines[0]
@@ -55,12 +55,12 @@ def test_progress_without_ids(shell: Shell, client: Client) -> None:
     alone = client.tasks.enqueue("job", {})
     report_progress(client, claim_task(client), 1, 2)
 
-    seen = shell.json("progress")
+    seen = shell.json("task", "progress")
 
     assert [one["id"] for one in seen["flows"]] == [flow.id]
     assert [one["key"] for one in seen["flows"][0]["active_tasks"]] == ["read.0"]
     assert [one["id"] for one in seen["tasks"]] == [alone.id]
-    assert f"job {alone.id}   50 %" in shell("progress").stdout
+    assert f"job {alone.id}   50 %" in shell("task", "progress").stdout
 
 
 def test_time_left_is_estimated_from_earlier_tasks(client: Client) -> None:
@@ -86,7 +86,7 @@ def test_milestone_with_a_failed_step(shell: Shell, client: Client) -> None:
     flow = client.flows.run(make_flow())
     fail(client, claim_task(client, "read"), "unreadable")
 
-    told = shell("progress", flow.id).stdout
+    told = shell("task", "progress", flow.id).stdout
 
     assert "missed: read.0" in told
 
@@ -98,17 +98,20 @@ def test_progress_of_an_ended_flow(shell: Shell, client: Client) -> None:
     handle = client.flows.run(flow)
     succeed(client, claim_task(client), 1)
 
-    assert "1 of 1 have ended: 1 succeeded, succeeded after " in shell("progress", handle.id).stdout
+    assert (
+        "1 of 1 have ended: 1 succeeded, succeeded after "
+        in shell("task", "progress", handle.id).stdout
+    )
 
 
 def test_progress_without_running_tasks(shell: Shell) -> None:
     """It prints a sentence."""
-    assert shell.line("progress") == "No flow and no task is running."
+    assert shell.line("task", "progress") == "No flow and no task is running."
 
 
 def test_unknown_id(shell: Shell) -> None:
     """The exit code is 3."""
-    gone = shell("progress", "0" * 22)
+    gone = shell("task", "progress", "0" * 22)
     assert gone.exit_code == 3
     assert "0" * 22 in gone.stderr
 

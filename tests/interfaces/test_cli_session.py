@@ -1,4 +1,4 @@
-"""Tests of `coordq session`."""
+"""Tests of `coordq bus session`."""
 
 from __future__ import annotations
 
@@ -18,23 +18,13 @@ NOBODY = "0" * 22
 
 
 @pytest.fixture
-def session(client: Client, shell: Shell) -> Session:
-    """A session opened by the command line, from the view of `ada`."""
+def session(client: Client) -> Session:
+    """A session, from the view of `ada`."""
     for name in ("ada", "bob"):
         client.bus.add_group(ConsumerGroup(f"@{name}"))
-    words = ("session", "open", "where to sail", "--with", "ada:captain", "--with", "bob")
-    return client.sessions.get(
-        shell.line(*words, "--max-turns", "20", "--deadline", "1h"), agent="ada"
-    )
-
-
-def test_open_passes_all_options(session: Session) -> None:
-    """Participants can have roles."""
-    view = session.get()
-
-    assert (view.about, view.state, view.max_turns) == ("where to sail", "open", 20)
-    assert [(one.name, one.role) for one in view.participants] == [("ada", "captain"), ("bob", "")]
-    assert view.deadline_ms > view.opened_ms
+    participants = [("ada", "captain"), ("bob", "")]
+    opened = client.sessions.open("where to sail", participants=participants, deadline=3600)
+    return client.sessions.get(opened.id, agent="ada")
 
 
 def test_transcript(session: Session, shell: Shell, client: Client) -> None:
@@ -48,7 +38,7 @@ def test_transcript(session: Session, shell: Shell, client: Client) -> None:
     client.sessions.get(session.id, agent="eve").join(role="guest")
     session.close("decided")
 
-    facts, _, turns = shell("session", "show", session.id).stdout.partition("\n\n")
+    facts, _, turns = shell("bus", "session", "show", session.id).stdout.partition("\n\n")
 
     assert "about\twhere to sail\n" in facts
     assert "decided" in facts
@@ -72,7 +62,7 @@ def test_transcript_is_limited(session: Session, shell: Shell) -> None:
     for number in range(5):
         session.say(number)
 
-    said = shell.json("session", "show", session.id, "--after", "2", "--limit", "2")
+    said = shell.json("bus", "session", "show", session.id, "--after", "2", "--limit", "2")
 
     assert [turn["body"] for turn in said["transcript"]] == [2, 3]
     assert (said["last_turn"], said["participants"][0]["role"]) == (5, "captain")
@@ -80,8 +70,10 @@ def test_transcript_is_limited(session: Session, shell: Shell) -> None:
 
 def test_say_prints_the_number_of_the_turn(session: Session, shell: Shell) -> None:
     """Other kinds can have JSON bodies."""
-    assert shell.line("session", "say", session.id, "--as", "ada", "--text", "hello") == "1"
-    said = shell.json("session", "say", session.id, "--as", "bob", "--kind", "plan", "course=north")
+    assert shell.line("bus", "session", "say", session.id, "--as", "ada", "--text", "hello") == "1"
+    said = shell.json(
+        "bus", "session", "say", session.id, "--as", "bob", "--kind", "plan", "course=north"
+    )
 
     (_, turn) = session.transcript()
     assert (turn.speaker, turn.kind, turn.body) == ("bob", "plan", {"course": "north"})
@@ -91,7 +83,9 @@ def test_say_prints_the_number_of_the_turn(session: Session, shell: Shell) -> No
 def test_say_with_join(session: Session, shell: Shell) -> None:
     """Joining again changes nothing."""
     for number in range(2):
-        shell.line("session", "say", session.id, "--as", "me", "--join", "--text", str(number))
+        shell.line(
+            "bus", "session", "say", session.id, "--as", "me", "--join", "--text", str(number)
+        )
 
     assert [turn.kind for turn in session.transcript()] == ["joined", "say", "say"]
 
@@ -100,56 +94,17 @@ def test_sessions_are_listed(session: Session, shell: Shell) -> None:
     """All sessions, or the open ones of a participant."""
     session.say("hello")
 
-    (row,) = shell("session", "list", "--of", "ada").stdout.splitlines()[1:]
-    shell("session", "close", session.id)
+    (row,) = shell("bus", "session", "list", "--of", "ada").stdout.splitlines()[1:]
+    shell("bus", "session", "close", session.id)
 
     assert row.split("\t")[:5] == [session.id, "where to sail", "open", "1", "2"]
-    assert shell.json("session", "list", "--of", "ada") == []
-    assert [one["state"] for one in shell.json("session", "list")] == ["closed"]
-
-
-def test_invite_join_and_leave(session: Session, shell: Shell, client: Client) -> None:
-    """An invited agent gets a message, and the role when it joins."""
-    client.bus.add_group(ConsumerGroup("@eve"))
-
-    invited = shell.line("session", "invite", session.id, "eve", "--role", "critic", "--as", "ada")
-    joined = shell.line("session", "join", session.id, "--as", "eve")
-    left = shell.json("session", "leave", session.id, "--as", "bob")
-
-    assert (invited, joined) == (
-        f"eve is invited to session {session.id}",
-        f"eve takes part in session {session.id}",
-    )
-    assert left == {"id": session.id, "name": "bob", "turn": 2}
-    assert [
-        (one.name, one.role) for one in session.get().participants if one.state == "joined"
-    ] == [
-        ("ada", "captain"),
-        ("eve", "critic"),
-    ]
-    with client.bus.subscribe("@eve") as box:
-        letter = box.receive(10)
-    assert letter is not None
-    assert (letter.message.kind, letter.body["by"]) == ("invite", "ada")
-
-
-def test_join_with_history(session: Session, shell: Shell, client: Client) -> None:
-    """Joining again changes nothing."""
-    session.say("before")
-    for _ in range(2):
-        shell("session", "join", session.id, "--as", "me", "--role", "guest", "--history")
-
-    with client.bus.subscribe("@me") as box:
-        letter = box.receive(10)
-
-    assert letter is not None
-    assert letter.body == "before"
-    assert shell.json("session", "list")[0]["participant_count"] == 3
+    assert shell.json("bus", "session", "list", "--of", "ada") == []
+    assert [one["state"] for one in shell.json("bus", "session", "list")] == ["closed"]
 
 
 def follow(shell: Shell, *words: str) -> subprocess.Popen[str]:
-    """Run `coordq session show --follow` in its own process."""
-    command = [sys.executable, "-u", "-m", "coordq", "session", "show", *words, "--follow"]
+    """Run `coordq bus session show --follow` in its own process."""
+    command = [sys.executable, "-u", "-m", "coordq", "bus", "session", "show", *words, "--follow"]
     return subprocess.Popen(
         command, env=shell.environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
@@ -177,7 +132,18 @@ def test_follow_as_json(session: Session, shell: Shell) -> None:
     for number in range(3):
         session.say(number)
 
-    words = ("session", "show", session.id, "--json", "--follow", "--after", "1", "--limit", "2")
+    words = (
+        "bus",
+        "session",
+        "show",
+        session.id,
+        "--json",
+        "--follow",
+        "--after",
+        "1",
+        "--limit",
+        "2",
+    )
     done = shell(*words)
 
     assert done.exit_code == 0, done.stderr
@@ -199,7 +165,7 @@ def test_ctrl_c_ends_follow(session: Session, shell: Shell) -> None:
 
 def test_close_with_a_reason(session: Session, shell: Shell) -> None:
     """The reason is stored."""
-    said = shell.line("session", "close", session.id, "--reason", "decided")
+    said = shell.line("bus", "session", "close", session.id, "--reason", "decided")
 
     assert said == f"session {session.id} is closed"
     assert (session.get().state, session.get().close_reason) == ("closed", "decided")
@@ -219,35 +185,8 @@ def test_close_with_a_reason(session: Session, shell: Shell) -> None:
         (["say", "TALK", "--as", "ada", "--text", "x", "--body", "1"], 2, "usage"),
         (["say", "TALK", "--as", "ada", "--body", "{"], 2, "invalid-message"),
         (["say", "TALK", "--as", "ada", "--kind", "closed"], 2, "invalid-message"),
-        (["open", "x", "--with", "nobody"], 3, "agent-not-found"),
-        (["open", "x", "--with", "a b"], 2, "invalid-name"),
-        (["open", "x", "--with", "ada:a b"], 2, "invalid-name"),
-        (["open", "x", "--max-turns", "0"], 2, "invalid-option"),
-        (["open", "x", "--max-participants", "9999"], 2, "invalid-option"),
-        (["open", "x", "--order", "square"], 2, "usage"),
-        (
-            ["open", "x", "--with", "ada", "--with", "bob", "--max-participants", "1"],
-            5,
-            "session-full",
-        ),
         (["show", NOBODY, "--follow"], 3, "session-not-found"),
         (["show", "TALK", "--follow", "--after", "-1"], 2, "usage"),
-        (["join", "zzz", "--as", "ada"], 3, "session-not-found"),
-        (["join", NOBODY, "--as", "ada"], 3, "session-not-found"),
-        (["join", "TALK"], 2, "usage"),
-        (["join", "TALK", "--as", ""], 2, "invalid-option"),
-        (["join", "TALK", "--as", "a b"], 2, "invalid-name"),
-        (["join", "TALK", "--as", "eve", "--role", "a b"], 2, "invalid-name"),
-        (["leave", NOBODY, "--as", "ada"], 3, "session-not-found"),
-        (["leave", "TALK"], 2, "usage"),
-        (["leave", "TALK", "--as", ""], 2, "invalid-option"),
-        (["leave", "TALK", "--as", "eve"], 5, "not-participant"),
-        (["invite", NOBODY, "ada"], 3, "session-not-found"),
-        (["invite", "TALK"], 2, "usage"),
-        (["invite", "TALK", "a b"], 2, "invalid-name"),
-        (["invite", "TALK", "nobody"], 3, "agent-not-found"),
-        (["invite", "TALK", "ada", "--role", "a b"], 2, "invalid-name"),
-        (["invite", "TALK", "ada", "--as", "a b"], 2, "invalid-name"),
         (["close", NOBODY], 3, "session-not-found"),
         (["list", "--of", "a b"], 2, "invalid-name"),
     ],
@@ -256,7 +195,7 @@ def test_bad_input_is_refused(
     session: Session, shell: Shell, words: list[str], exit_code: int, code: str
 ) -> None:
     """The session does not change."""
-    done = shell("session", *[session.id if word == "TALK" else word for word in words])
+    done = shell("bus", "session", *[session.id if word == "TALK" else word for word in words])
 
     assert done.exit_code == exit_code, done.stderr
     assert f"(code: {code})" in done.stderr

@@ -1,4 +1,4 @@
-"""Tests of `coordq topology`."""
+"""Tests of `coordq fleet topology`."""
 
 from __future__ import annotations
 
@@ -17,26 +17,28 @@ from tests.interfaces.conftest import Shell
 def test_set_passes_all_options(shell: Shell, client: Client) -> None:
     """Each option reaches the topology."""
     words = (
-        "a b c --link a=b --link b=c --report b=a --one-way --acyclic --degree-max 2 "
-        "--non-members allow --in-flight return --reason 'a try' --expected-version 0"
+        "a b c --link a=b --link b=c --report b=a --one-way --acyclic "
+        "--non-members allow --reason 'a try' --expected-version 0"
     )
 
-    said = shell("topology", "set", "graph", *shlex.split(words))
+    said = shell("fleet", "topology", "set", "graph", *shlex.split(words))
     assert said.exit_code == 2, "b reports to a, and may not talk to it"
-    said = shell("topology", "set", "graph", *shlex.split(words.replace("b=a", "a=b")))
+    said = shell("fleet", "topology", "set", "graph", *shlex.split(words.replace("b=a", "a=b")))
 
     assert said.stdout == "topology version 1: graph of 3, 2 links\n"
     seen = client.topology.get()
     assert seen.topology == make_topology(
         "graph", ["a", "b", "c"], links=[("a", "b"), ("b", "c")], reports=[("a", "b")],
-        one_way=True, acyclic=True, degree_max=2, non_members="allow", in_flight="return",
+        one_way=True, acyclic=True, non_members="allow",
     )  # fmt: skip
     assert seen.reason == "a try"
 
 
-def test_set_an_adaptive_topology(shell: Shell, client: Client) -> None:
-    """With its limits."""
-    shell("topology", "set", "auto", "a", "b", "--star-max", "5", "--stable-for", "2m")
+def test_set_an_adaptive_topology(shell: Shell, client: Client, tmp_path: Path) -> None:
+    """Its limits have no options, so a file must be able to hold them."""
+    file = tmp_path / "topology.yaml"
+    file.write_text("kind: star\nmembers: [a, b]\nhub: a\nadapt: {star_max: 5, settle_s: 120}")
+    shell.line("fleet", "topology", "set", "--file", str(file))
 
     topology = client.topology.get().topology
     assert topology is not None
@@ -46,12 +48,12 @@ def test_set_an_adaptive_topology(shell: Shell, client: Client) -> None:
 
 def test_show_draws_the_topology(shell: Shell) -> None:
     """Above the drawing are its fields."""
-    shell("topology", "set", "tree", "a", "b", "c", "d", "--fanout", "2")
+    shell("fleet", "topology", "set", "tree", "a", "b", "c", "d", "--fanout", "2")
 
-    said = shell("topology", "show").stdout
+    said = shell("fleet", "topology", "show").stdout
     assert said.endswith("a\n├─ b\n│  └─ d\n└─ c\n")
     assert "topology\ttree of 4" in said
-    assert shell.json("topology", "show")["topology"]["kind"] == "tree"
+    assert shell.json("fleet", "topology", "show")["topology"]["kind"] == "tree"
 
 
 @pytest.mark.parametrize(
@@ -68,9 +70,9 @@ def test_show_draws_the_topology(shell: Shell) -> None:
 )
 def test_each_kind_has_its_drawing(shell: Shell, words: str, drawing: str) -> None:
     """Drawings are plain text."""
-    shell("topology", "set", *shlex.split(words))
+    shell("fleet", "topology", "set", *shlex.split(words))
 
-    said = shell("topology", "show").stdout.partition("\n\n")[2]
+    said = shell("fleet", "topology", "show").stdout.partition("\n\n")[2]
 
     assert [line.rstrip() for line in said.splitlines()] == drawing.split("|")
 
@@ -83,24 +85,30 @@ def test_large_topologies_are_drawn_in_part() -> None:
     assert lines[-1][1] == "... and 800 more agents"
 
 
-def test_plan_shows_changes(shell: Shell, client: Client) -> None:
+def test_a_dry_run_shows_changes(shell: Shell, client: Client) -> None:
     """It does not apply them."""
-    shell("topology", "set", "star", "a", "b", "c")
+    shell("fleet", "topology", "set", "star", "a", "b", "c")
 
-    said = shell("topology", "plan", "ring", "a", "b", "x").stdout
+    said = shell("fleet", "topology", "set", "--dry-run", "ring", "a", "b", "x").stdout
 
     assert "from\tversion 1, star of 3, around a" in said
     assert "joining\tx" in said
     assert "leaving\tc" in said
     assert "new reporting lines\tb to nobody" in said
     assert client.topology.get().version == 1
-    assert shell.json("topology", "plan", "star", "a", "b", "c")["new_links"] == 0
+    assert (
+        shell.json("fleet", "topology", "set", "--dry-run", "star", "a", "b", "c")["new_links"] == 0
+    )
 
 
-def test_plan_and_validate_report_problems(shell: Shell, client: Client) -> None:
+def test_a_dry_run_reports_problems(shell: Shell, client: Client) -> None:
     """The exit code is 1."""
-    planned = shell("topology", "plan", "graph", "a", "b", "c", "--link", "a=b")
-    checked = shell("topology", "validate", "graph", "a", "b", "c", "--link", "a=b", "--json")
+    planned = shell(
+        "fleet", "topology", "set", "--dry-run", "graph", "a", "b", "c", "--link", "a=b"
+    )
+    checked = shell(
+        "fleet", "topology", "set", "--dry-run", "graph", "a", "b", "c", "--link", "a=b", "--json"
+    )
 
     assert (planned.exit_code, checked.exit_code) == (1, 1)
     assert "Agents without a link: c." in planned.stdout
@@ -108,43 +116,31 @@ def test_plan_and_validate_report_problems(shell: Shell, client: Client) -> None
     assert client.topology.get().version == 0
 
 
-def test_validate_shows_weak_points(shell: Shell) -> None:
+def test_a_dry_run_shows_weak_points(shell: Shell) -> None:
     """Offline members are no problem."""
-    shell("topology", "set", "star", "a", "b", "c")
-
-    said = shell("topology", "validate")
+    said = shell("fleet", "topology", "set", "--dry-run", "star", "a", "b", "c")
 
     assert said.exit_code == 0
     assert "single points of failure\ta\n" in said.stdout
     assert "longest path\t2 hops" in said.stdout
-    assert "offline: a, b, c" in said.stderr
-
-
-def test_history_and_restore(shell: Shell, client: Client) -> None:
-    """A restored topology is a new version."""
-    shell("topology", "set", "mesh", "a", "b")
-    shell("topology", "set", "star", "a", "b", "--reason", "calmer")
-    shell("topology", "clear")
-
-    assert shell.line("topology", "restore", "1") == "topology version 4: mesh of 2"
-
-    rows = shell("topology", "history").stdout.splitlines()[1:]
-    assert [row.split("\t")[0] for row in rows] == ["4", "3", "2", "1"]
-    assert rows[0].endswith("mesh of 2\tversion 1 again")
-    assert "star of 2" in shell("topology", "show", "--version", "2").stdout
-    assert client.topology.get().topology == make_topology("mesh", ["a", "b"])
 
 
 def test_set_from_a_file(shell: Shell, tmp_path: Path) -> None:
     """JSON from `show`, or YAML."""
-    shell("topology", "set", "ring", "a", "b", "c")
+    shell("fleet", "topology", "set", "ring", "a", "b", "c")
     file = tmp_path / "topology.json"
-    file.write_text(shell("topology", "show", "--json").stdout)
-    shell("topology", "clear")
+    file.write_text(shell("fleet", "topology", "show", "--json").stdout)
+    shell("fleet", "topology", "clear")
 
-    assert shell.line("topology", "set", "--file", str(file)) == "topology version 3: ring of 3"
+    assert (
+        shell.line("fleet", "topology", "set", "--file", str(file))
+        == "topology version 3: ring of 3"
+    )
     file.write_text("kind: tree\nmembers: [a, b]\nreports: {b: a}\n")
-    assert shell.line("topology", "set", "--file", str(file)) == "topology version 4: tree of 2"
+    assert (
+        shell.line("fleet", "topology", "set", "--file", str(file))
+        == "topology version 4: tree of 2"
+    )
 
 
 @pytest.mark.parametrize(
@@ -159,22 +155,17 @@ def test_set_from_a_file(shell: Shell, tmp_path: Path) -> None:
         ("set graph a --link ab", 2, "not of the form"),
         ("set graph --link a=a", 2, "to themselves"),
         ("set mesh 'a b'", 2, "not allowed"),
-        ("set mesh a --star-max 5", 2, "need the kind auto"),
-        ("set auto a --stable-for soon", 2, "not a duration"),
-        ("set auto a --star-max 39", 2, "too close"),
         ("set --file nothing.yaml", 2, "cannot be read"),
         ("set mesh a --file x", 2, "cannot be combined"),
         ("set mesh a --expected-version 7", 5, "version 0 now, not 7"),
         ("set mesh a --expected-version -1", 2, "expected_version=-1"),
-        ("restore 7", 3, "not kept; there are: none yet"),
-        ("show --version 7", 3, "not kept"),
     ],
 )
 def test_bad_input_is_refused(
     shell: Shell, words: str, code: int, says: str, client: Client
 ) -> None:
     """The exit codes tell the reasons."""
-    result = shell("topology", *shlex.split(words))
+    result = shell("fleet", "topology", *shlex.split(words))
 
     assert result.exit_code == code, result.output
     assert says in result.stderr
@@ -187,7 +178,7 @@ def test_invalid_files_are_refused(shell: Shell, tmp_path: Path) -> None:
     file = tmp_path / "x.yaml"
     for text in ("[", "- 1", "kind: torus", "kind: mesh\nmembers: 5", "\x00"):
         file.write_text(text)
-        result = shell("topology", "set", "--file", str(file))
+        result = shell("fleet", "topology", "set", "--file", str(file))
 
         assert result.exit_code == 2, text
         assert "Traceback" not in result.stderr

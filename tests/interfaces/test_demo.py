@@ -1,4 +1,4 @@
-"""Tests of `coordq demo audit`: its report is correct, and it leaves nothing running."""
+"""Tests of `coordq demo`: its report is correct, and it leaves nothing running."""
 
 import json
 import os

@@ -20,7 +20,7 @@ from tests.interfaces.conftest import Shell, end
 
 def printed_events(shell: Shell) -> list[tuple[str, str, str]]:
     """Kind, subject and sentence of all events."""
-    lines = [line.split("\t") for line in shell("events").stdout.splitlines()]
+    lines = [line.split("\t") for line in shell("task", "events").stdout.splitlines()]
     return [(line[1], line[2], line[5]) for line in lines]
 
 
@@ -103,7 +103,7 @@ def test_events_as_json(shell: Shell, client: Client) -> None:
     """Programs get the detail, not the sentence."""
     client.engine.run(add_leader_events(0, 7, [("worker-dead", "w1", "silent for 9 s")]))
 
-    line = json.loads(shell("events", "--json").stdout)
+    line = json.loads(shell("task", "events", "--json").stdout)
 
     assert (line["event"], line["id"], line["detail"]) == ("worker-dead", "w1", "silent for 9 s")
     assert line["fence"] == 7
@@ -152,7 +152,7 @@ def test_top_shows_leader_health_and_rates(shell: Shell, client: Client) -> None
     assert (row[2], row[5]) == ("healthy", "7.0 %")
     stats = dict(line.split("\t") for line in shell("stats").stdout.splitlines())
     assert stats["rates"].startswith("last minute: 12/s enqueued")
-    assert shell.json("workers")[0]["health"] == "healthy"
+    assert shell.json("fleet", "workers")[0]["health"] == "healthy"
 
 
 def test_top_shows_the_read_only_mode(shell: Shell) -> None:

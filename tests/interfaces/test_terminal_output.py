@@ -52,7 +52,9 @@ def test_rich_reads_no_markup_and_passes_no_escape(capsys: Capture) -> None:
     assert capsys.readouterr().out == "[/bold] [link=x]y :smile: \\x1b[2J\n"
 
 
-@pytest.mark.parametrize("command", ["events", "dead ls", "top", "show ID", "why ID", "result ID"])
+@pytest.mark.parametrize(
+    "command", ["task events", "queue dead-letter list", "top", "show ID", "why ID", "result ID"]
+)
 def test_an_error_forges_no_line(shell: Shell, client: Client, command: str) -> None:
     """The message of an exception often quotes what a stranger sent."""
     task_id = client.tasks.enqueue("crawl", {"url": HOSTILE}).id

@@ -181,32 +181,18 @@ def test_handlers_have_their_own_scope_and_get_solutions(client: Client) -> None
     assert client.memory.solutions("full cache") == []
 
 
-def test_the_commands_answer_as_text_and_as_json(client: Client, redis_url: str) -> None:
-    """Each one shows what the client would return."""
-    client.agents.register("bob", ttl=600)
-    client.plans.open("release", me="ada").close()
-    run(client, "bob", "deploy", "f")
+def test_an_agent_in_a_shell_is_shown_solutions(client: Client, redis_url: str) -> None:
+    """It cannot call `memory.solutions`, so reporting a blocker prints them."""
+    client.memory.add_solution("quota", "wait")
     client.tasks.enqueue("review")
-    for line, expected in {
-        "memory add-solution quota wait": "",
-        "memory solutions quota": "wait",
-        f"beat {claim(client, 'ada').token} --blocker quota": "wait",
-        "memory assignments": "quota",
-        "memory free-agents": "bob",
-        "memory past-work cache": "deploy",
-        "memory track-records": "bob",
-        "agent recommend --similar-to deploy_web": "similar",
-        "memory snapshot-plan release": "",
-        "memory plan-snapshots release": "release",
-        "memory set-rule bad --event retrying": "bad",
-        "memory rules": "retrying",
-        "memory delete-rule bad": "bad",
-        "memory prefer-better-agents": "500",
-    }.items():
-        for form in ([], ["--json"]):
-            url = f"{redis_url}?ns={client.namespace}"
-            done = CliRunner().invoke(cli, ["--url", url, *line.split(), *form])
-            assert (done.exit_code, expected in done.output) == (0, True), (line, done.output)
+    words = ["task", "beat", claim(client, "ada").token, "--blocker", "quota"]
+
+    for form in ([], ["--json"]):
+        done = CliRunner().invoke(
+            cli, ["--url", f"{redis_url}?ns={client.namespace}", *words, *form]
+        )
+
+        assert (done.exit_code, "wait" in done.output) == (0, True), done.output
 
 
 def test_the_end_to_end_benchmark_runs(redis_url: str, namespace: str) -> None:

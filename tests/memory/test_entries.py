@@ -88,7 +88,7 @@ def test_the_audit_accepts_the_keys_of_the_memory(client: Client, redis_url: str
     client.memory.add("hot", "working")
     environment = {**os.environ, "COORDQ_URL": f"{redis_url}?ns={client.namespace}"}
 
-    command = [sys.executable, "-m", "coordq", "audit"]
+    command = [sys.executable, "-m", "coordq", "queue", "audit"]
     assert b"memory:" not in subprocess.check_output(command, env=environment, timeout=120)
 
 

@@ -275,7 +275,7 @@ def test_a_damaged_run_harms_only_its_item(
     claim(client).finish()
 
     assert plan.progress().done == 1
-    with pytest.raises(CoordqError, match="coordq plan detach"):
+    with pytest.raises(CoordqError, match=r"plan\.detach"):
         plan.start("b")
     assert plan.detach("b")
     assert plan.start("b").created

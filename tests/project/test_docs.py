@@ -239,7 +239,7 @@ def settings() -> set[str]:
     """Every environment variable that the package reads by name."""
     source = "\n".join(
         path.read_text()
-        for folder in ("coordq", "workers")
+        for folder in ("coordq", "fleet", "workers")
         for path in (ROOT / folder).rglob("*.py")
     )
     read = re.findall(r'(?:settings\.get\(|^SETTING: Final = )"(\w+)"', source, re.MULTILINE)

@@ -50,9 +50,10 @@ STRIDE = 1 if FULL or ROUNDS > 1 else 3
 """The short form does every third damage to the values of a fleet."""
 SEED = os.environ.get("FUZZ_SEED", "0")
 LISTS = (
-    "list, dead-letter list, events, queue list, workers list, fleet status, doctor, audit, "
-    "schedule list, flow list, limit list, tenant list, agent list, agent stats, breaker list, "
-    "bus list, bus groups, bus dead-letter list, session list, topology history"
+    "list, queue dead-letter list, task events, queue list, fleet workers list, fleet status, "
+    "doctor, queue audit, schedule list, flow list, queue limit list, queue tenant list, "
+    "agent list, agent stats, fleet breaker list, bus list, bus groups, bus dead-letter list, "
+    "bus session list"
 )
 NOT_RECORDS = re.compile(rb":(schema|meta|epoch)$")
 """They describe the whole namespace: nothing may go on when they are damaged."""
@@ -90,7 +91,8 @@ def store_work(client: Client) -> list[str]:
     flow_id = client.flows.run(flow).id
     return [
         *(f"{verb} {task.id}" for verb in ("show", "why") for task in (done, failed, ready, large)),
-        *(f"logs {done.id}", f"flow show {flow_id}", "schedule show often", "limit show api"),
+        *(f"task logs {done.id}", f"flow show {flow_id}"),
+        *("schedule show often", "queue limit show api"),
     ]
 
 
@@ -112,11 +114,11 @@ def store_agents(client: Client) -> list[str]:
         news.receive_many(1, 60)[0].reject("no")
     client.bus.publish("news", {"n": 2}, sender="ann")
     return [
-        f"session show {session.id}",
+        f"bus session show {session.id}",
         "bus show news",
         "agent show ann",
-        "breaker show model",
-        "topology show",
+        "fleet breaker show model",
+        "fleet topology show",
     ]
 
 
@@ -246,6 +248,7 @@ def test_every_reader_survives_every_damaged_value(
             for command in (*LISTS.split(", "), *singles)
         }
         readers["work"], readers["receive"] = partial(work, client), partial(receive, client)
+        readers["topology history"] = client.topology.history
         readers["lead"] = lambda: asyncio.run(lead(url, namespace))
         restore()
         keys = [key for key in sorted(redis.keys()) if not NOT_RECORDS.search(key)]

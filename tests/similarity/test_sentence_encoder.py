@@ -28,11 +28,11 @@ def folder(tmp_path: Path) -> Path:
 
 
 def route(folder: Path, **environment: str) -> subprocess.CompletedProcess[str]:
-    """Runs `coordq route` with the small model."""
+    """Runs `coordq agent route` with the small model."""
     file = folder / "routes.yaml"
     file.write_text("{embedder: semantic, routes: {billing: [refunds], travel: [flights]}}")
     return subprocess.run(
-        [sys.executable, "-m", "coordq", "route", "my money back", "--routes", file],
+        [sys.executable, "-m", "coordq", "agent", "route", "my money back", "--routes", file],
         env={**os.environ, "COORDQ_SEMANTIC_MODEL": SMALL, **environment},
         capture_output=True,
         text=True,

@@ -112,7 +112,7 @@ def test_retry_sets_the_delay_of_the_next_attempt(client: Client) -> None:
 
 
 def test_dead_letters_can_be_requeued(client: Client) -> None:
-    """A requeued task has all its attempts again. The command is `coordq dead-letter requeue`."""
+    """A requeued task has all its attempts again. The command is `queue dead-letter requeue`."""
     handle = client.tasks.enqueue("flaky", max_attempts=1)
     with pytest.raises(TaskFailed):
         handle.result(timeout=60)

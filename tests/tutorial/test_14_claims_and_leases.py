@@ -2,7 +2,7 @@
 
 A claim is the exclusive right to run a task, and its lease limits it in time. Workers claim tasks
 for you; this chapter does it manually, as an agent does that runs outside workers. In a shell the
-same steps are `coordq claim`, `coordq beat` and `coordq finish`.
+same steps are `coordq task claim`, `coordq task beat` and `coordq task finish`.
 """
 
 from __future__ import annotations

@@ -76,13 +76,13 @@ def test_a_terminated_leader_hands_over_at_once(client: Client, supervise: Super
 def test_a_killed_leader_is_replaced_when_its_lease_expires(
     client: Client, shell: Shell, supervise: Supervise
 ) -> None:
-    """`--leader-lease` is 3 s by default. `coordq events` shows why the leader changed."""
+    """`--leader-lease` is 3 s by default. `coordq task events` shows why the leader changed."""
     first, second = supervise("--leader-lease", "1s"), supervise("--leader-lease", "1s")
 
     first.kill()
 
     wait_until(lambda: leader_pid(client) == second.pid, within=60)
-    assert "went silent" in shell("events", "--kind", "leader-elected")
+    assert "went silent" in shell("task", "events", "--kind", "leader-elected")
 
 
 def test_a_consensus_store_can_elect_the_leader(

@@ -72,4 +72,4 @@ def test_operator_actions_are_recorded_as_events(shell: Shell) -> None:
     shell("fleet", "read-only", "on", "--reason", "a drill")
     shell("fleet", "read-only", "off")
 
-    wait_until(lambda: "a drill" in shell("events", "--kind", "read-only"))
+    wait_until(lambda: "a drill" in shell("task", "events", "--kind", "read-only"))

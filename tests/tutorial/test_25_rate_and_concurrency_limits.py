@@ -133,7 +133,7 @@ def test_a_limit_can_be_paused_manually(client: Client) -> None:
     """Pause a limit during an outage of the remote service. Its tasks start after `resume`."""
     client.limits.pause("openai")
     handle = client.tasks.enqueue("ask", {"question": "now"}, limits=["openai"])
-    wait_until(lambda: "coordq limit resume" in client.tasks.why(handle.id))
+    wait_until(lambda: "coordq queue limit resume" in client.tasks.why(handle.id))
 
     client.limits.resume("openai")
 
@@ -147,11 +147,11 @@ def test_an_invalid_limit_is_refused(client: Client) -> None:
 
 
 def test_limits_on_the_command_line(shell: Shell) -> None:
-    """`coordq limit` has `set`, `show`, `list`, `pause`, `resume` and `delete`."""
-    assert "100 in 60 s" in shell("limit", "set", "github", "--rate", "100/min")
-    assert json.loads(shell("limit", "show", "github", "--json"))["waiting"] == 0
-    shell("limit", "pause", "github", "--duration", "5m")
-    assert "paused" in shell("limit", "list")
-    shell("limit", "resume", "github")
-    shell("limit", "delete", "github")
-    assert "github" not in shell("limit", "list")
+    """`coordq queue limit` has `set`, `show`, `list`, `pause`, `resume` and `delete`."""
+    assert "100 in 60 s" in shell("queue", "limit", "set", "github", "--rate", "100/min")
+    assert json.loads(shell("queue", "limit", "show", "github", "--json"))["waiting"] == 0
+    shell("queue", "limit", "pause", "github", "--duration", "5m")
+    assert "paused" in shell("queue", "limit", "list")
+    shell("queue", "limit", "resume", "github")
+    shell("queue", "limit", "delete", "github")
+    assert "github" not in shell("queue", "limit", "list")

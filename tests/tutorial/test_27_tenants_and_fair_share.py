@@ -67,11 +67,11 @@ def test_a_higher_weight_gives_a_larger_share(client: Client) -> None:
 
 def test_a_weight_can_be_set_for_one_queue(client: Client, shell: Shell) -> None:
     """It overrides the tenant's general weight in that queue only."""
-    shell("tenant", "weight", "school", "4", "--queue", "mail")
+    shell("queue", "tenant", "weight", "school", "4", "--queue", "mail")
 
     assert client.tenants.get("school").queues == {"mail": 4}
-    assert "mail 4" in shell("tenant", "list")
-    shell("tenant", "delete", "school", "--queue", "mail")
+    assert "mail 4" in shell("queue", "tenant", "list")
+    client.tenants.delete("school", queue="mail")
     assert client.tenants.get("school").queues == {}
 
 
@@ -87,9 +87,9 @@ def test_fair_share_can_be_turned_off_for_a_queue(client: Client, shell: Shell) 
 
 
 def test_tenants_can_be_listed(client: Client, shell: Shell) -> None:
-    """`coordq tenant list` shows each tenant's weight, started tasks and backlog."""
-    shell("tenant", "weight", "school", "0.5")
-    listed = {one["name"]: one for one in json.loads(shell("tenant", "list", "--json"))}
+    """`coordq queue tenant list` shows each tenant's weight, started tasks and backlog."""
+    shell("queue", "tenant", "weight", "school", "0.5")
+    listed = {one["name"]: one for one in json.loads(shell("queue", "tenant", "list", "--json"))}
 
     assert listed["school"]["weight"] == 0.5
     assert listed["megacorp"]["started"] == client.tenants.get("megacorp").started > 200

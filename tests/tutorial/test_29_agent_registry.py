@@ -103,17 +103,17 @@ def test_work_is_balanced_among_matching_agents(client: Client) -> None:
     assert sorted(served) == ["ann", "ann", "bob", "bob"]
 
 
-def test_a_stand_in_acts_for_an_absent_agent(client: Client, shell: Shell) -> None:
+def test_a_stand_in_acts_for_an_absent_agent(client: Client) -> None:
     """You can assign a stand-in manually.
 
     An agent that lists `stand_ins` gets one automatically, ten seconds after it goes offline.
     """
     client.agents.register("deputy")
-    shell("agent", "stand-in", "critic", "deputy")
+    client.agents.set_stand_in("critic", "deputy")
 
     assert client.agents.stand_ins()["critic"].by == "deputy"
 
-    shell("agent", "stand-in", "critic", "--end")
+    client.agents.set_stand_in("critic", None)
 
     assert client.agents.stand_ins() == {}
 

@@ -136,11 +136,11 @@ def test_an_agent_can_have_a_breaker(client: Client, worker: object) -> None:  #
 
 
 def test_an_operator_can_force_a_breaker_open(client: Client, shell: Shell) -> None:
-    """`coordq breaker` has `list`, `show`, `set`, `unset`, `open`, `close` and `reset`."""
-    shell("breaker", "open", "model-a", "--reason", "it is being moved")
-    assert "open, forced" in shell("breaker", "list")
+    """`coordq fleet breaker` has `list`, `show`, `set`, `unset`, `open`, `close` and `reset`."""
+    shell("fleet", "breaker", "open", "model-a", "--reason", "it is being moved")
+    assert "open, forced" in shell("fleet", "breaker", "list")
 
-    shell("breaker", "reset", "model-a")
+    shell("fleet", "breaker", "reset", "model-a")
 
     assert client.breakers.get("model-a").state == "closed"
 

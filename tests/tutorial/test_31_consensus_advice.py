@@ -61,5 +61,5 @@ def test_impossible_requirements_are_refused_with_alternatives() -> None:
 
 
 def test_advice_on_the_command_line(shell: Shell) -> None:
-    """`coordq advise` needs no Redis."""
-    assert "strategy\thierarchical" in shell("advise", "--agents", "1000")
+    """`coordq consensus advise` needs no Redis."""
+    assert "strategy\thierarchical" in shell("consensus", "advise", "--agents", "1000")

@@ -105,11 +105,13 @@ def test_an_earlier_version_can_be_restored(client: Client) -> None:
 
 
 def test_topologies_on_the_command_line(shell: Shell) -> None:
-    """`coordq topology` has `set`, `plan`, `validate`, `show`, `history`, `restore` and `clear`."""
-    shell("topology", "set", "tree", "planner", "critic", "writer", "--fanout", "1")
+    """`coordq fleet topology` has `set`, `show` and `clear`. `set --dry-run` only checks."""
+    words = ("fleet", "topology", "set", "tree", "planner", "critic", "writer", "--fanout", "1")
+    assert "single points of failure\tcritic" in shell(*words, "--dry-run")
 
-    assert shell("topology", "show").endswith("planner\n└─ critic\n   └─ writer")
-    assert "single points of failure\tcritic" in shell("topology", "validate")
+    shell(*words)
+
+    assert shell("fleet", "topology", "show").endswith("planner\n└─ critic\n   └─ writer")
 
 
 def test_an_auto_topology_adapts_to_the_fleet(client: Client, shell: Shell) -> None:

@@ -167,30 +167,11 @@ def test_unavailable_agents_are_skipped(client: Client, url: str) -> None:
     client.breakers.reset("agent:ann")
 
 
-def test_the_command_line_sends_a_routed_message(shell: Shell, client: Client) -> None:
-    """`bus publish --route` prints the id, recipient and reasons. The text is the default body."""
-    with client.bus.subscribe("lost.found"):
-        output = shell("bus", "publish", "--route", "sing", "--fallback", "lost.found")
-
-    assert output.split()[1] == "lost.found"
-    assert "no agent is similar enough" in output
-
-
-def test_the_command_line_explains_tests_and_calibrates_routes(
-    shell: Shell, tmp_path: Path
-) -> None:
-    """`route test` measures accuracy on labelled texts. `route calibrate` finds a threshold."""
-    labelled = tmp_path / "labelled.yaml"
-    labelled.write_text(
-        "requests:\n"
-        "  ann: [refund the invoice, a wrong charge]\n"
-        "  bob: [[the parcel is late, a late delivery]]\n"
-        "unmatched: [sing a song]\n"
+def test_the_command_line_explains_a_route(shell: Shell) -> None:
+    """`coordq agent route` only decides; it sends nothing."""
+    assert "ann: it is the most similar route" in shell(
+        "agent", "route", "a wrong charge", "--explain"
     )
-
-    assert "ann: it is the most similar route" in shell("route", "a wrong charge", "--explain")
-    assert "correct" in shell("route", "test", str(labelled))
-    assert "threshold" in shell("route", "calibrate", str(labelled))
 
 
 def test_a_router_works_without_redis() -> None:

@@ -289,22 +289,21 @@ def test_an_agent_without_a_mailbox_cannot_take_part(client: Client) -> None:
         client.sessions.open("plan", participants=["nobody"])
 
 
-def test_sessions_on_the_command_line(shell: Shell) -> None:
-    """`coordq session` has `open`, `say`, `join`, `invite`, `leave`, `show`, `list` and `close`.
+def test_sessions_on_the_command_line(shell: Shell, client: Client) -> None:
+    """`coordq bus session` has `say`, `show`, `list` and `close`.
 
     `show --follow` prints the transcript until the session is closed.
     """
-    session = shell("session", "open", "where to sail", "--with", "mate:navigator", "--as", "me")
-    shell("session", "say", session, "--as", "me", "--text", "North, I think.")
-    shell("session", "join", session, "--as", "guest", "--role", "listener")
-    shell("session", "leave", session, "--as", "guest")
-    shell("session", "close", session, "--reason", "decided")
+    session = client.sessions.open("where to sail", participants=["mate"], agent="me").id
+    shell("bus", "session", "say", session, "--as", "me", "--text", "North, I think.")
+    shell("bus", "session", "say", session, "--as", "guest", "--join", "--text", "Agreed.")
+    shell("bus", "session", "close", session, "--reason", "decided")
 
-    lines = shell("session", "show", session, "--follow").splitlines()
+    lines = shell("bus", "session", "show", session, "--follow").splitlines()
 
     assert lines[0] == "about\twhere to sail"
     assert lines[-4].endswith("  me: North, I think.")
-    assert lines[-3].endswith("  - guest joined as listener")
+    assert lines[-3].endswith("  - guest joined")
     assert lines[-1].endswith("  - closed: decided")
-    listed = json.loads(shell("session", "list", "--json"))
+    listed = json.loads(shell("bus", "session", "list", "--json"))
     assert (listed[0]["id"], listed[0]["state"]) == (session, "closed")

@@ -1,7 +1,7 @@
 """Gossip: who is alive, and small messages, from member to member.
 
 pip install 'coordq[gossip]'
-export COORDQ_GOSSIP_KEY=$(coordq gossip key)
+export COORDQ_GOSSIP_KEY=$(coordq fleet gossip key)
 coordq worker agents.py --gossip 127.0.0.1:0 --zone eu
 """
 
@@ -33,7 +33,7 @@ async def find(title: str) -> str:
 @pytest.fixture(scope="module", autouse=True)
 def _gossiping_worker(shell: Shell, client: Client) -> Iterator[None]:
     """A worker that gossips. All members share one secret key."""
-    key = shell.environment["COORDQ_GOSSIP_KEY"] = shell("gossip", "key")
+    key = shell.environment["COORDQ_GOSSIP_KEY"] = shell("fleet", "gossip", "key")
     with (
         pytest.MonkeyPatch.context() as patch,
         shell.start("worker", "agents.py", "--gossip", "127.0.0.1:0", "--zone", "eu") as worker,

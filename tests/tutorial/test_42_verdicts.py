@@ -93,8 +93,8 @@ def test_anybody_checks_a_certificate(shell: Shell) -> None:
     """That takes the certificate and the list of judges, and no server."""
     done = shell("enqueue", "count_words", "text=one two", "--quorum", "equal", "--wait", "--json")
 
-    shown = shell("verdicts", "show", json.loads(done)["id"], "--certificate", "proof.json")
+    shown = shell("judges", "verdict", json.loads(done)["id"], "--certificate", "proof.json")
 
     assert "owner ann, model dev" in shown
     assert "Valid certificate" in shell("judges", "verify", "proof.json")
-    assert "equivocations" in shell("verdicts", "records")
+    assert "equivocations" in shell("judges", "records")

@@ -66,7 +66,9 @@ def test_a_milestone_says_why_it_is_at_risk(client: Client, shell: Shell) -> Non
         assert (beta.status, beta.at_risk) == ("late", True)
         assert beta.reasons[0].startswith("print is expected")
 
-        shell("plan", "edit", "launch", "review", "--status", "done")
+        assert "at risk" in shell("plan", "show", "launch")
+
+        plan["review"].update(status="done")
 
         assert plan.milestones()[0].status == "on-time"
         assert plan.progress().fraction == 0.75

@@ -109,7 +109,7 @@ def test_evidence_leads_to_exclusion(group: JudgeGroup, server: Server, tmp_path
     assert [one.judge for one in wait_until(group.client.verdicts.evidence)] == [liar]
 
     for words in (
-        ("verdicts", "evidence", "--save", tmp_path),
+        ("judges", "evidence", "--save", tmp_path),
         (
             "judges",
             "exclude",

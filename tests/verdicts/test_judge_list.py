@@ -9,6 +9,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -117,17 +118,24 @@ def test_a_key_is_replaced_in_the_smallest_group() -> None:
     assert read_judge_list("list").public_key_of("j0") == NEW
 
 
-def test_a_proof_of_work_admits_one_key_to_one_group() -> None:
+def test_a_proof_of_work_admits_one_key_to_one_group(redis_url: str) -> None:
     """It cannot be spent twice."""
-    for group in "ab":
-        judges(f"create --work-bits 12 --key op --file {group} --group {group}")
-    admit = "admit eve --owner eve --key op"
-    proof = "--proof-of-work " + judges(f"proof-of-work {NEW} --file a").output
+    with coordq.connect(redis_url) as client:
+        first, _ = (
+            client.judges.create(key="op", work_bits=12, file=one, group=one) for one in "ab"
+        )
+        proof = first.find_proof_of_work(NEW)
+        admit = partial(client.judges.admit, "eve", owner="eve", key="op", file="a", group="a")
 
-    assert "4,096 hashes" in judges(f"{admit} {NEW} --file a --group a").output
-    assert judges(f"{admit} {NEW} --file b --group b {proof}").exit_code == 2
-    assert judges(f"{admit} {KEYS[8].public_key} --file a --group a {proof}").exit_code == 2
-    assert judges(f"{admit} {NEW} --file a --group a {proof}").exit_code == 0
+        with pytest.raises(coordq.CoordqError, match="4,096 hashes"):
+            admit(NEW)
+        with pytest.raises(coordq.CoordqError, match="no valid proof"):
+            admit(NEW, proof_of_work=proof, file="b", group="b")
+        with pytest.raises(coordq.CoordqError, match="no valid proof"):
+            admit(KEYS[8].public_key, proof_of_work=proof)
+        assert admit(NEW, proof_of_work=proof).public_key_of("eve") == NEW
+        with pytest.raises(coordq.CoordqError, match="from 0 to 40"):
+            client.judges.create(key="op", work_bits=41, file="c")
 
 
 def test_a_client_refuses_a_list_that_does_not_follow_the_last() -> None:
@@ -198,7 +206,6 @@ def test_changes_are_committed_by_the_store(
         ),
         ("create --key other", "conflict", "a list of judges already"),
         ("create --key op --faults 0", "invalid-option", "from 1 to 21"),
-        ("create --key op --work-bits 41", "invalid-option", "from 0 to 40"),
         (f"admit eve {NEW} --owner eve --key other", "invalid-signing-key", "Only the operator"),
         (f"admit e/ve {NEW} --owner eve --key op", "invalid-name", "is not allowed"),
         (f"admit eve {'0' * 64} --owner eve --key op", "invalid-signing-key", "not an Ed25519 key"),

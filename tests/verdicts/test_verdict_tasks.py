@@ -136,7 +136,7 @@ def test_a_spawned_task_may_have_a_quorum(group: JudgeGroup) -> None:
     result = group.client.tasks.run("delegate", wait_timeout=90)
 
     assert group.client.verdicts.verify(result, "shout", HI).value == "HI"
-    assert '"hi"' in command(group, "verdicts", "show", result["id"])
+    assert '"hi"' in command(group, "judges", "verdict", result["id"])
 
 
 def test_answers_that_are_never_equal_can_be_judged(group: JudgeGroup) -> None:
@@ -279,7 +279,7 @@ def test_what_no_judges_can_decide_is_refused_at_once(group: JudgeGroup, tmp_pat
     assert "needs 7" in command(
         group, "enqueue", "shout", "--faults", "2", code=errors.TooFewJudges.exit_code
     )
-    assert "asks for no verdict" in command(group, "verdicts", "show", plain, code=2)
+    assert "asks for no verdict" in command(group, "judges", "verdict", plain, code=2)
     assert "Another judge uses" in command(group, *judge, group.folder / "j0.key", code=5)
     assert "judges admit" in command(group, *judge, tmp_path / "stranger.key", code=3)
 

@@ -75,7 +75,7 @@ def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:
         if verdict == "alive":
             raise Refused(
                 f"Worker {worker!r} sent a heartbeat within {format_duration(silence_ms)}. "
-                f"To end it, use `coordq workers stop {worker}`.",
+                f"To end it, use `coordq fleet workers stop {worker}`.",
                 worker=worker,
             )
     given_back = yield from _release_claims(shards, worker)

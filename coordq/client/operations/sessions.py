@@ -82,8 +82,8 @@ def check_session(session_id: object) -> str:
     """Returns `session_id` if it has the form of an id. Raises SessionNotFound."""
     if not isinstance(session_id, str) or not is_id(session_id):
         raise SessionNotFound(
-            f"{session_id!r:.60} is not a session: ids have 22 characters, as `coordq session list`"
-            " shows.",
+            f"{session_id!r:.60} is not a session: ids have 22 characters, as "
+            "`coordq bus session list` shows.",
             id=session_id,
         )
     return session_id

@@ -53,7 +53,7 @@ def delete_tenant(shards: int, name: str, *, queue: str) -> Operation[None]:
     if not known and queue:
         raise TenantNotFound(
             f"Tenant {name!r} has no weight of its own at queue {queue!r}. "
-            "`coordq tenant list` lists them.",
+            "`coordq queue tenant list` lists them.",
             tenant=name,
             queue=queue,
         )
@@ -64,6 +64,6 @@ def delete_tenant(shards: int, name: str, *, queue: str) -> Operation[None]:
 def _unknown(name: str) -> TenantNotFound:
     return TenantNotFound(
         f"There is no tenant {name!r}: it never had a task or a weight. "
-        "`coordq tenant list` lists them.",
+        "`coordq queue tenant list` lists them.",
         tenant=name,
     )

@@ -47,7 +47,7 @@ def load(namespace: str, at: PlanCursor) -> Operation[StoredPlan]:
         at = page.cursor
         if page.verdict in ("deleted", "missing"):
             raise PlanNotFound(
-                f"There is no plan {at.name!r}. `coordq plan open` creates it.", name=at.name
+                f"There is no plan {at.name!r}. `client.plans.open` creates it.", name=at.name
             )
         if page.verdict != "read":
             snapshot, deltas = (yield from _read_snapshot(namespace, at)), []

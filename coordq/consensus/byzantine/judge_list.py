@@ -147,7 +147,7 @@ class JudgeList(JSONFields):
         if self.work_bits and not is_proof(challenge, self.work_bits, proof_of_work):
             raise InvalidOption(
                 f"The judge {judge.name!r} has no valid proof of work. Its owner finds one with "
-                f"`coordq judges proof-of-work`, in about {2**self.work_bits:,} hashes."
+                f"`JudgeList.find_proof_of_work`, in about {2**self.work_bits:,} hashes."
             )
         return self._next([*self.judges, replace(judge, since_version=self.version + 1)], operator)
 

@@ -79,7 +79,7 @@ class LocalBreakerState:
         left_s = max(0.0, wait_s)
         return BreakerOpen(
             f"{self.subject} is not called: its circuit breaker is {state}{who}. Try again in "
-            f"{format_duration(left_s * 1000)}, or see `coordq breaker show {self.subject}`.",
+            f"{format_duration(left_s * 1000)}, or see `coordq fleet breaker show {self.subject}`.",
             subject=self.subject,
             state=state,
             retry_after=round(left_s, 3),

@@ -71,13 +71,13 @@ def read_keyring(file: Path | None) -> Keyring:
         ) from None
     if text is None:
         raise InvalidSetting(
-            "Gossip needs a key: make one with `coordq gossip key`, and give it to all members in "
-            "COORDQ_GOSSIP_KEY, or in the file that COORDQ_GOSSIP_KEY_FILE names."
+            "Gossip needs a key: make one with `coordq fleet gossip key`, and give it to all "
+            "members in COORDQ_GOSSIP_KEY, or in the file that COORDQ_GOSSIP_KEY_FILE names."
         )
     if not (found := _KEYRING.fullmatch(text.strip())):
         raise InvalidSetting(
             f"{file or 'COORDQ_GOSSIP_KEY'} holds no gossip key, which is {KEY_BYTES} bytes in "
-            "base64. Make one with `coordq gossip key`."
+            "base64. Make one with `coordq fleet gossip key`."
         )
     return Keyring(*found.groups(""))
 

@@ -1,8 +1,8 @@
-"""The basis of all commands: aliases, suggestions, environment variables and lazy imports."""
+"""The basis of all commands: suggestions, environment variables and lazy imports."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -12,12 +12,10 @@ from coordq.interfaces.cli.global_options import OPTIONS, Function, GlobalOption
 from coordq.suggestions import did_you_mean
 
 SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
-ALIASES: Final = {"ls": "list", "rm": "delete", "dead": "dead-letter"}
-"""Short names that work in every group, but are not in its help."""
 _INSTEAD_OF_CELERY: Final = {
     "beat": "supervisor",
     "flower": "top",
-    "inspect": "workers",
+    "inspect": "fleet workers",
     "purge": "queue purge",
     "revoke": "cancel",
 }
@@ -95,7 +93,7 @@ def _has_variable(option: click.Option) -> bool:
 
 
 class CLIGroup(click.Group):
-    """A group with the global options, aliases, and suggestions for unknown commands."""
+    """A group with the global options, and suggestions for unknown commands."""
 
     command_class = CLICommand
 
@@ -107,16 +105,29 @@ class CLIGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command. Raises UsageError that suggests the nearest one."""
         name, names = args[0], self.list_commands(ctx)
-        if ALIASES.get(name) in names:
-            args = [ALIASES[name], *args[1:]]
-        elif not name.startswith("-") and name not in names:
-            suggestion = did_you_mean(name, names) or "."
-            if ctx.parent is None and name in _INSTEAD_OF_CELERY:
-                suggestion = f"; did you mean {_INSTEAD_OF_CELERY[name]!r}?"
-            elif meant := _INSTEAD_IN_GROUP.get((self.name or "", ALIASES.get(name, name))):
-                suggestion = f"; did you mean {meant!r}?"
-            raise click.UsageError(f"There is no command {name!r}{suggestion}", ctx)
+        if not name.startswith("-") and name not in names and not ctx.resilient_parsing:
+            meant = self._elsewhere(ctx, name)
+            suggestion = f"; did you mean {meant!r}?" if meant else did_you_mean(name, names)
+            raise click.UsageError(f"There is no command {name!r}{suggestion or '.'}", ctx)
         return super().resolve_command(ctx, args)
+
+    def _elsewhere(self, ctx: click.Context, name: str) -> str | None:
+        """The command that does what `name` suggests: under another name, or in a subgroup."""
+        if ctx.parent is None and name in _INSTEAD_OF_CELERY:
+            return _INSTEAD_OF_CELERY[name]
+        below = (path for path, _ in all_commands(self) if path.endswith(f" {name}"))
+        return _INSTEAD_IN_GROUP.get((self.name or "", name)) or next(below, None)
+
+
+def all_commands(group: click.Group) -> Iterator[tuple[str, click.Command]]:
+    """Import and yield every command and group below a group, with the words that name it."""
+    ctx = click.Context(group)
+    for name in group.list_commands(ctx):
+        command = group.get_command(ctx, name)
+        assert command is not None
+        yield name, command
+        if isinstance(command, click.Group):
+            yield from ((f"{name} {path}", one) for path, one in all_commands(command))
 
 
 class CommandSpec(NamedTuple):

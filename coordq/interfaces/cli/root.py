@@ -26,7 +26,13 @@ SECTIONS: Final[Sections] = {
             "Run failed, cancelled or scheduled tasks now, with all their attempts.",
         ),
     },
-    "The queue": {
+    "Tasks and queues": {
+        "task": CommandSpec(
+            "tasks.task", "Follow the logs and progress of tasks, and run tasks from a shell."
+        ),
+        "queue": CommandSpec(
+            "tasks.queue", "Manage queues, with their limits, tenants and dead letters."
+        ),
         "schedule": CommandSpec(
             "tasks.schedule", "Enqueue tasks periodically: at intervals, or by cron."
         ),
@@ -40,84 +46,42 @@ SECTIONS: Final[Sections] = {
         "signal": CommandSpec(
             "tasks.approvals_and_signals", "Continue the tasks that wait for a signal."
         ),
-        "queue": CommandSpec("tasks.queue", "Show, pause, configure and purge queues."),
-        "limit": CommandSpec(
-            "tasks.limit", "Limit how often tasks start, how many run at once, and what they spend."
-        ),
-        "tenant": CommandSpec("tasks.tenant", "Show tenants, and set their shares of the queues."),
-        "dead-letter": CommandSpec(
-            "tasks.dead_letter", "List, requeue and purge tasks that failed for good."
-        ),
-        "logs": CommandSpec("tasks.list_show", "Print the log of a task."),
-        "progress": CommandSpec("tasks.progress", "Show the progress of flows and tasks, live."),
-        "events": CommandSpec("tasks.events", "Print the last events, and follow new ones."),
         "stats": CommandSpec("workers.workers", "Show totals of tasks and workers, and rates."),
         "top": CommandSpec("workers.top", "Show the leader, queues and workers, live."),
     },
     "The fleet": {
-        "workers": CommandSpec("workers.workers", "List, drain and stop workers."),
         "fleet": CommandSpec(
-            "workers.fleet", "Show the state of all workers, and run groups of workers."
+            "workers.fleet", "Show and control the workers, and run groups of them."
         ),
         "supervisor": CommandSpec(
             "workers.supervisor",
             "Elect a leader that runs schedules, watches workers and takes back expired claims.",
         ),
-        "agent": CommandSpec("agents.agents", "Find and register agents, and set their stand-ins."),
-        "claim": CommandSpec("tasks.claim", "Claim a task, to run it without a worker."),
-        "beat": CommandSpec(
-            "tasks.claim", "Renew the lease of a claimed task, and report its progress."
-        ),
-        "finish": CommandSpec(
-            "tasks.claim", "End a claimed task with a result or an error, or give it back."
-        ),
+        "agent": CommandSpec("agents.agents", "Find, register and describe agents."),
         "bus": CommandSpec("agents.bus", "Send and read messages between agents."),
-        "session": CommandSpec("agents.session", "Read and join conversations between agents."),
-        "route": CommandSpec("agents.route", "Find the agent whose interests match a text."),
-        "topology": CommandSpec("agents.topology", "Set which agents may talk to each other."),
-        "breaker": CommandSpec("agents.breaker", "Show and control circuit breakers."),
     },
     "Coordination between agents": {
-        "plan": CommandSpec("state.plan", "Show and edit shared plans, and start their items."),
+        "plan": CommandSpec("state.plan", "Read shared plans."),
+        "memory": CommandSpec("state.memory", "Add, search and forget what agents remember."),
         "consensus": CommandSpec(
             "coordination.consensus",
             "Run voters, and use the keys, logs and leaders of a consensus store.",
-        ),
-        "gossip": CommandSpec(
-            "coordination.gossip", "See who is alive and spread small messages, without Redis."
-        ),
-        "advise": CommandSpec(
-            "agents.advise", "Recommend a consensus strategy for a number of agents."
         ),
         "judges": CommandSpec(
             "coordination.judges",
             "Admit and run the agents that sign verdicts, and check their signatures.",
         ),
-        "verdicts": CommandSpec(
-            "coordination.verdicts", "Show verdicts, records of judges, and evidence."
-        ),
-        "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
-        "memory": CommandSpec("state.memory", "Add, search and forget what agents remember."),
     },
     "Tools": {
-        "init": CommandSpec("system.init_completion_version", "Create a project with workers."),
         "dev": CommandSpec(
             "system.dev", "Run Redis, a supervisor and a worker for development, with a live view."
         ),
-        "rq": CommandSpec("workers.rq", "Turn the jobs of RQ's queues into tasks."),
-        "demo": CommandSpec("system.demo", "Run a demo: a worker is killed, and no task is lost."),
         "doctor": CommandSpec(
             "system.doctor", "Check the settings and the state of Redis and the fleet."
         ),
-        "audit": CommandSpec(
-            "system.audit", "Check the data in Redis for inconsistencies, and repair them."
-        ),
-        "completion": CommandSpec(
-            "system.init_completion_version", "Print the completion script for a shell."
-        ),
-        "version": CommandSpec(
-            "system.init_completion_version", "Print the versions of coordq and its dependencies."
-        ),
+        "acl": CommandSpec("coordination.acl", "Print ACL rules for restricted Redis users."),
+        "rq": CommandSpec("workers.rq", "Turn the jobs of RQ's queues into tasks."),
+        "demo": CommandSpec("system.demo", "Run a demo: a worker is killed, and no task is lost."),
     },
 }
 

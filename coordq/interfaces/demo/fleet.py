@@ -74,15 +74,10 @@ class DemoWorker:
 
     def end(self) -> None:
         """End the worker and its child processes."""
-        end(self._process)
-
-
-def end(process: subprocess.Popen[bytes]) -> None:
-    """End a process and its session: by SIGTERM, or else by SIGKILL."""
-    for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
-        with suppress(subprocess.TimeoutExpired):
-            process.send_signal(number)
-            process.wait(5.0)
-            break
-    with suppress(ProcessLookupError, PermissionError):
-        os.killpg(process.pid, signal.SIGKILL)  # the remaining processes of its session
+        for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
+            with suppress(subprocess.TimeoutExpired):
+                self._process.send_signal(number)
+                self._process.wait(5.0)
+                break
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._process.pid, signal.SIGKILL)  # the remaining processes of its session

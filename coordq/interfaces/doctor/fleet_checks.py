@@ -31,7 +31,7 @@ def check_workers(client: Client) -> Iterator[DoctorFinding]:
         message += f"; {len(gone)} ended without notice: {join_names(gone)}"
     grade: Grade = "ok" if alive else "info"
     if stalled := [worker.name for worker in workers if worker.info.get("state") == "stalled"]:
-        message += f"; stalled: {join_names(stalled)}. Run: coordq workers dump-stacks NAME"
+        message += f"; stalled: {join_names(stalled)}. Run: coordq fleet workers dump-stacks NAME"
         grade = "warn"
     yield finding("workers", grade, message, alive=len(alive), gone=gone)
 

@@ -53,7 +53,7 @@ def check_gossip(client: Client) -> Iterator[DoctorFinding]:
         yield _check_udp(own, reports, silent)
         key_ids = own.node.key_ids()
     if len(key_ids) > 1 or any(one.key_ids != key_ids for one in reports.values()):
-        message = "a rotation has not ended on all members. See: coordq gossip rotate-key --help"
+        message = "a rotation has not ended on all members. See: coordq fleet gossip rotate-key -h"
         yield finding("gossip keys", "warn", message)
     yield check_versions([kinship_version(), *(one.kinship_version for one in reports.values())])
 

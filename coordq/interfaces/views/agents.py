@@ -1,4 +1,4 @@
-"""Tables and fields for agents: the registry, recommendations, pings and statistics."""
+"""Tables and fields for agents: the registry, pings and statistics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from coordq.interfaces.views.text_format import (
 if TYPE_CHECKING:
     from coordq.fleet.agents.directory import AgentView
     from coordq.fleet.agents.ping import AgentPing
-    from coordq.fleet.agents.recommend import Recommendation
     from coordq.fleet.agents.stats import AgentStats
 
 STATE_STYLES: Final = {"hosted": "green", "external": "green", "offline": "yellow"}
@@ -38,11 +37,6 @@ PING_COLUMNS: Final = (
     Column("Slowest", right=True),
     Column("No reply from", truncate=True),
 )
-RECOMMENDATION_COLUMNS: Final = (
-    Column("Agent"),
-    Column("Score", right=True),
-    Column("Reasons", truncate=True),
-)
 STATS_COLUMNS: Final = (
     Column("Agent"),
     Column("Role", drop=1),
@@ -54,14 +48,6 @@ STATS_COLUMNS: Final = (
     Column("Average", right=True),
     Column("Last minute", right=True, drop=2),
 )
-
-
-def recommendation_rows(found: Iterable[Recommendation]) -> list[Row]:
-    """One row for each agent, the best first."""
-    return [
-        (one_line(one.agent.name), f"{one.score:.2f}", one_line("; ".join(one.reasons)))
-        for one in found
-    ]
 
 
 def agent_rows(views: Iterable[AgentView]) -> list[Row]:

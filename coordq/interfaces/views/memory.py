@@ -1,4 +1,4 @@
-"""Shows entries of the memory, decisions with their votes, and counts."""
+"""Shows entries of the memory, and counts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from coordq.interfaces.views.text_format import format_age, format_time, one_lin
 
 if TYPE_CHECKING:
     from coordq.state.memory.entry import MemoryEntry
-    from coordq.state.memory.records import ConsensusRecord
 
 COLUMNS: Final = (
     Column("ID"),
@@ -50,17 +49,6 @@ def print_entry(entry: MemoryEntry, explanation: str) -> None:
     print_block("content", value_text(entry.content))
     if entry.data:
         print_block("data", value_text(entry.data))
-
-
-def consensus_lines(record: ConsensusRecord) -> Iterator[str]:
-    """A decision, and one line for each vote; those against it come first."""
-    yield f"{record.entry.id}  {one_line(record.decision)}"
-    yield f"  {record.votes_for:,} for, {record.votes_against:,} against"
-    if record.rationale:
-        yield f"  rationale: {one_line(record.rationale)}"
-    for vote in sorted(record.votes, key=lambda vote: vote.agrees):
-        reason = f": {one_line(vote.reason)}" if vote.reason else ""
-        yield f"  {'for' if vote.agrees else 'against':<7}  {vote.agent}{reason}"
 
 
 def stats_fields(stats: Mapping[str, Any]) -> Fields:

@@ -1,4 +1,4 @@
-"""Drawings, fields and tables for topologies."""
+"""Drawings and fields for topologies."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq.durations import format_duration
 from coordq.interfaces.views.table import (
     Cell,
-    Column,
     Fields,
-    Row,
     on_terminal,
     print_rich,
     print_text,
@@ -30,13 +28,6 @@ DRAWN_MAX: Final = 200
 NAMES_SHOWN: Final = 12
 """Agents that one line lists."""
 LINKS_SHOWN: Final = 10
-HISTORY_COLUMNS: Final = (
-    Column("Version", right=True),
-    Column("Time", drop=2),
-    Column("Set by", drop=1),
-    Column("Topology"),
-    Column("Reason", truncate=True),
-)
 
 
 # -- drawing ---------------------------------------------------------------------------------------
@@ -180,20 +171,6 @@ def metrics_fields(metrics: TopologyMetrics) -> Fields:
             "single points of failure",
             Cell(weak, "yellow" if metrics.single_points_of_failure else ""),
         ),
-    ]
-
-
-def history_rows(versions: Iterable[TopologyVersion]) -> list[Row]:
-    """One row for each version."""
-    return [
-        (
-            str(one.version),
-            format_time(one.set_ms),
-            one_line(one.set_by),
-            "none" if one.topology is None else one.topology.describe(),
-            one_line(one.reason),
-        )
-        for one in versions
     ]
 
 

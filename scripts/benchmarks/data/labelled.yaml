@@ -1,5 +1,5 @@
 # Texts with their expected routes, for tuning embedders, thresholds and caches; see
-# evaluation_set.py. Written for coordq. No text is a phrase of its route. MIT, like the rest.
+# labelled_texts.py. Written for coordq. No text is a phrase of its route. MIT, like the rest.
 #
 # routes:    the phrases of each route
 # requests:  texts by route; an inner list is one request in several wordings

@@ -1,4 +1,4 @@
-"""`coordq claim`, `beat` and `finish`."""
+"""`coordq task claim`, `beat` and `finish`."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ AGENT = r"""
 set -eu
 coordq() { "$PYTHON" -m coordq "$@"; }
 field() { printf '%s\n' "$task" | sed -n "s/.*\"$1\": *\"\([^\"]*\)\".*/\1/p"; }
-silent=$(coordq claim --me silent --capability text --lease 100ms)
-task=$(coordq claim --me shell --capability text --wait 1m --lease 10m --json)
-coordq beat "$(field token)" --done 1 --total 2 --json > /dev/null
-coordq finish "$silent" --text late --json || echo "exit code $?"
-echo "\"$(field word)\"" | tr a-z A-Z | coordq finish "$(field token)" --result @- --json
+silent=$(coordq task claim --me silent --capability text --lease 100ms)
+task=$(coordq task claim --me shell --capability text --wait 1m --lease 10m --json)
+coordq task beat "$(field token)" --done 1 --total 2 --json > /dev/null
+coordq task finish "$silent" --text late --json || echo "exit code $?"
+echo "\"$(field word)\"" | tr a-z A-Z | coordq task finish "$(field token)" --result @- --json
 """
 
 
@@ -61,12 +61,12 @@ def test_finish_also_releases_and_fails(client: Client, shell: Shell) -> None:
         "retrying": "--error no --delay 0s",
         "failed": "--error never --no-retry",
     }.items():
-        token = shell.line("claim", "a", "--me", "sh", "--wait", "1m")
+        token = shell.line("task", "claim", "a", "--me", "sh", "--wait", "1m")
         for _ in range(2):
-            assert shell.json("finish", token, *words.split())["outcome"] == outcome
+            assert shell.json("task", "finish", token, *words.split())["outcome"] == outcome
 
     assert (handle.get().state, handle.get().attempt) == ("failed", 2)
-    assert shell("claim", "--me", "sh").exit_code == 3
+    assert shell("task", "claim", "--me", "sh").exit_code == 3
     assert shell.json("agent", "stats")[0]["failed"] == 2
 
 
@@ -85,28 +85,39 @@ def test_finish_refuses_another_outcome(
 ) -> None:
     """It must not report what is not stored, also if an earlier attempt had that error."""
     handle = client.tasks.enqueue("a")
-    shell.line("finish", shell.line("claim", "--me", "sh"), "--error", "full", "--delay", "0s")
-    token = shell.line("claim", "--me", "sh", "--wait", "1m")
-    said = shell.line("finish", token, *first.split())
+    shell.line(
+        "task",
+        "finish",
+        shell.line("task", "claim", "--me", "sh"),
+        "--error",
+        "full",
+        "--delay",
+        "0s",
+    )
+    token = shell.line("task", "claim", "--me", "sh", "--wait", "1m")
+    said = shell.line("task", "finish", token, *first.split())
     version = handle.get().version
 
-    refused = shell("finish", token, *other.split())
+    refused = shell("task", "finish", token, *other.split())
 
     assert (refused.exit_code, "has already ended" in refused.stderr) == (5, True)
-    assert (shell.line("finish", token, *repeat.split()), handle.get().version) == (said, version)
+    assert (shell.line("task", "finish", token, *repeat.split()), handle.get().version) == (
+        said,
+        version,
+    )
 
 
 def test_beat_reports_progress_and_learns_of_a_cancel(client: Client, shell: Shell) -> None:
     """A message alone keeps the numbers; the audit finds nothing wrong with the claim."""
     handle = client.tasks.enqueue("a")
-    token = shell.line("claim", "--me", "sh")
-    shell.json("beat", token, "--done", "1", "--total", "4")
-    shell.json("beat", token, "--message", "reading")
+    token = shell.line("task", "claim", "--me", "sh")
+    shell.json("task", "beat", token, "--done", "1", "--total", "4")
+    shell.json("task", "beat", token, "--message", "reading")
     assert (handle.get().progress or {}).items() >= {("fraction", 0.25), ("message", "reading")}
-    assert shell("audit").exit_code == 0
+    assert shell("queue", "audit").exit_code == 0
     handle.cancel()
 
-    refused = shell("beat", token, "--json")
+    refused = shell("task", "beat", token, "--json")
     assert (refused.exit_code, json.loads(refused.stderr)["error"]["code"]) == (1, "task-cancelled")
 
 
@@ -123,6 +134,6 @@ def test_beat_reports_progress_and_learns_of_a_cancel(client: Client, shell: She
 )
 def test_finish_refuses_what_makes_no_sense(shell: Shell, words: str, message: str) -> None:
     """Before anything is changed."""
-    refused = shell("finish", "token", *words.split())
+    refused = shell("task", "finish", "token", *words.split())
 
     assert (refused.exit_code, message in refused.stderr) == (2, True)

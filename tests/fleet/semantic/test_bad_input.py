@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
+from benchmarks.routes.calibration import similarity_for, threshold_for
+from benchmarks.routes.labelled_texts import read_labelled, unknown
 from coordq.errors import CoordqError
 from coordq.fleet.semantic.cache import RouteCacheOptions
-from coordq.fleet.semantic.calibration import similarity_for, threshold_for
-from coordq.fleet.semantic.evaluation_set import read_labelled, unknown
 from coordq.fleet.semantic.router import SemanticRouter
 from coordq.fleet.semantic.routes_file import read_routes
 

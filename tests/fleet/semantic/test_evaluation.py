@@ -10,6 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.routes.calibration import similarity_for, threshold_for
+from benchmarks.routes.evaluation import evaluate_router
+from benchmarks.routes.labelled_texts import (
+    HARD,
+    NEGATED,
+    REQUESTS,
+    UNMATCHED,
+    read_labelled,
+    unknown,
+)
 from benchmarks.routing_data import (
     development_set,
     each_wording,
@@ -19,16 +29,6 @@ from benchmarks.routing_data import (
     tuning_set,
 )
 from coordq.fleet.semantic.cache import RouteCacheOptions
-from coordq.fleet.semantic.calibration import similarity_for, threshold_for
-from coordq.fleet.semantic.evaluation import evaluate_router
-from coordq.fleet.semantic.evaluation_set import (
-    HARD,
-    NEGATED,
-    REQUESTS,
-    UNMATCHED,
-    read_labelled,
-    unknown,
-)
 from coordq.fleet.semantic.router import SemanticRouter
 from coordq.fleet.semantic.routes_file import read_routes
 from coordq.similarity.tokenizer import folded

@@ -250,7 +250,7 @@ def test_members_are_taken_from_the_options() -> None:
 
 
 def test_metrics_show_single_points_of_failure() -> None:
-    """As `coordq topology check` prints them."""
+    """As `coordq fleet topology check` prints them."""
     star, ring = measure(make_topology("star", AB)), measure(make_topology("ring", AB))
     tree, mesh = measure(make_topology("tree", AB, fanout=2)), measure(make_topology("mesh", AB))
 

@@ -182,7 +182,7 @@ def test_wait_that_ends_by_itself_is_not_reported(
 def test_lost_dependency(
     shard: ShardClient, flows: FlowClient, redis_url: str, detector: StuckFlowDetector
 ) -> None:
-    """As if the end of the parent had been lost: `coordq audit` can repair it."""
+    """As if the end of the parent had been lost: `coordq queue audit` can repair it."""
     first, last = step("first"), step("last")
     made = flows.start(first, replace(last, parents=(after(first),)))
     edit_record(shard, first.id, f"e={last.id}".encode(), f"e={UNKNOWN_ID}".encode())
@@ -191,7 +191,7 @@ def test_lost_dependency(
 
     detect(shard, redis_url, detector)
 
-    assert only(shard, made) == "nothing releases last: run `coordq audit --repair`"
+    assert only(shard, made) == "nothing releases last: run `coordq queue audit --repair`"
 
 
 def test_task_that_starts_again_and_again(

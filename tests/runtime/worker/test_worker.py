@@ -150,7 +150,7 @@ def test_sync_handler_can_enqueue_tasks(new_worker: NewWorker, client: Client) -
 
 
 def test_worker_reports_its_status(new_worker: NewWorker, client: Client) -> None:
-    """`coordq workers` shows it, and the supervisor uses it."""
+    """`coordq fleet workers` shows it, and the supervisor uses it."""
     worker = new_worker(processes=2, zone="rack-7", labels={"gpu": "no"}, beat_s=0.2, lease_s=2)
 
     def complete() -> bool:
@@ -168,7 +168,7 @@ def test_worker_reports_its_status(new_worker: NewWorker, client: Client) -> Non
 
 
 def test_worker_that_has_ended_is_not_listed(new_worker: NewWorker, client: Client) -> None:
-    """`coordq workers list` shows who is there."""
+    """`coordq fleet workers list` shows who is there."""
     worker = new_worker()
 
     assert worker.stop() == 0

@@ -117,7 +117,7 @@ def main(members: int = 100) -> None:
     """Starts voters and a supervisor. The Redis is COORDQ_URL, or the project's embedded one."""
     most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]  # each member has a few sockets
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(most_files, 8192), most_files))
-    key = subprocess.check_output([*COORDQ, "gossip", "key"], text=True).strip()
+    key = subprocess.check_output([*COORDQ, "fleet", "gossip", "key"], text=True).strip()
     os.environ.update(COORDQ_GOSSIP_KEY=key, COORDQ_NAMESPACE=f"hybrid-{os.getpid()}")
     clients: list[Client] = []
 

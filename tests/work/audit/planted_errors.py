@@ -186,7 +186,7 @@ def listed_dead_letter_without_a_record(shard: ShardClient, _: dict[str, str]) -
 
 @planted_error
 def listed_dead_letter_that_is_ready(shard: ShardClient, ids: dict[str, str]) -> tuple[str, str]:
-    """`dead-letter list` would show it, and `dead-letter purge` would not delete it."""
+    """It would be listed as a dead letter, and a purge would not delete it."""
     shard.execute("ZADD", shard.key("dead"), 1, ids["ready"])
     return ids["ready"], "wrongly listed as a dead letter"
 

@@ -37,7 +37,7 @@ def test_each_error_is_found_reported_and_repaired(shard: ShardClient, name: str
 
 @pytest.mark.parametrize("name", PLANTED_ERRORS)
 def test_a_dry_run_reports_and_changes_nothing(shard: ShardClient, name: str) -> None:
-    """`coordq audit` without --repair is safe at any time."""
+    """`coordq queue audit` without --repair is safe at any time."""
     shard.audit_at_end = False
     expected = PLANTED_ERRORS[name](shard, fill_shard(shard))
     before = shard.dump()

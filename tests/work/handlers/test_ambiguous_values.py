@@ -122,7 +122,7 @@ def test_messages_leave_types_to_the_listener(client: coordq.Client, redis_url: 
         shell.line("bus", "publish", "orders", "order=7", "price=1.50")
         shell.line("bus", "ask", "@desk", "order=8")
         session = client.sessions.open("plan", participants=["desk"], agent="me")
-        shell.line("session", "say", session.id, "order=9", "--as", "me")
+        shell.line("bus", "session", "say", session.id, "order=9", "--as", "me")
         wait_until(lambda: len(heard) == 3, what="the messages")
 
     assert set(heard) == {("7", 1.5), "8", "9"}
@@ -161,7 +161,9 @@ def test_other_files_have_text_where_text_is_wanted(
     routes.write_text("routes: {404: {texts: [1.10], threshold: 0.50}}")
     topology.write_text("{kind: ring, members: [007, 1.10, 3], degree_max: 2}")
 
-    shown = Shell(redis_url, client.namespace).json("topology", "set", "--file", str(topology))
+    shown = Shell(redis_url, client.namespace).json(
+        "fleet", "topology", "set", "--file", str(topology)
+    )
 
     route = read_routes(routes).routes["404"]
     assert (list(route.texts), route.threshold) == (["1.10"], 0.5)

@@ -76,7 +76,7 @@ class ShardedNamespace:
             shard.promote()
 
     def audit(self) -> None:
-        """Assert that `coordq audit` finds nothing."""
+        """Assert that `coordq queue audit` finds nothing."""
         for shard in range(SHARDS):
             *_, report = run(self.client.engine, dry_run=True, shard=shard)
             assert not report.findings

@@ -231,7 +231,7 @@ def test_it_is_a_dead_letter(shard: ShardClient, reason: str) -> None:
     sentence = explain(shard, task_id)
 
     assert sentence.startswith(f"It is a dead letter ({reason}) after 1 of 9 attempts")
-    assert f"coordq dead-letter requeue {task_id}" in sentence
+    assert f"coordq queue dead-letter requeue {task_id}" in sentence
 
 
 def test_it_was_cancelled(shard: ShardClient) -> None:

@@ -92,7 +92,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         if (run := (await self._follow([name])).get(name)) is None:
             raise UnrecognizedData(
                 f"The run of item {name!r} is damaged, or was just detached. Forget it with "
-                f"`coordq plan detach {runs.plan} {name}`.",
+                f"`plan.detach({name!r})`.",
                 id=result.id,
             )
         check_replicated([result])

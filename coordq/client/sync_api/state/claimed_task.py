@@ -45,7 +45,7 @@ class ClaimedTask(APIBase):
         self.fence = held.claim.fence
         """Greater with each claim: a resource that remembers it can refuse an earlier holder."""
         self.token = held.token
-        """Names the claim for `client.tasks.claimed`, `coordq beat` and `coordq finish`."""
+        """Names the claim for `client.tasks.claimed`, `coordq task beat` and `finish`."""
 
     @property
     def memory(self) -> MemoryAPI:
@@ -112,7 +112,7 @@ class ClaimedTask(APIBase):
         self._run(self._held.release(delay))
 
     def to_json(self) -> dict[str, Any]:
-        """Returns what `coordq claim --json` prints."""
+        """Returns what `coordq task claim --json` prints."""
         spec = self.claim.spec
         return {
             "token": self.token,

@@ -94,7 +94,7 @@ class PlanTasks(PlanView, APIBase):
         if (run := (self._follow([name])).get(name)) is None:
             raise UnrecognizedData(
                 f"The run of item {name!r} is damaged, or was just detached. Forget it with "
-                f"`coordq plan detach {runs.plan} {name}`.",
+                f"`plan.detach({name!r})`.",
                 id=result.id,
             )
         check_replicated([result])

@@ -1,4 +1,4 @@
-"""`coordq advise`."""
+"""`coordq consensus advise`."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 _EXAMPLES: Final = """\b
 Examples:
-  coordq advise --agents 5
-  coordq advise --agents 40 --faults crash --consistency strong
-  coordq advise --agents 10 --faults byzantine --tolerate 2
-  coordq advise --agents 500 --independent --json
+  coordq consensus advise --agents 5
+  coordq consensus advise --agents 40 --faults crash --consistency strong
+  coordq consensus advise --agents 10 --faults byzantine --tolerate 2
+  coordq consensus advise --agents 500 --independent --json
 """
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq.errors import InvalidName
+from coordq.interfaces.cli.agents.route import route_command
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.coordination.consensus_option import (
     consensus_option,
@@ -16,11 +17,9 @@ from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import confirm, user_name, yes_option
 from coordq.interfaces.views.agents import (
     AGENT_COLUMNS,
-    RECOMMENDATION_COLUMNS,
     STATS_COLUMNS,
     agent_fields,
     agent_rows,
-    recommendation_rows,
     stats_rows,
 )
 from coordq.json_fields import read_json
@@ -31,28 +30,22 @@ if TYPE_CHECKING:
 
 _EXAMPLES: Final = """\b
 Examples:
-  coordq agent find --role reader --capability http --max-load 0.5
-  coordq agent recommend summarize --prefer pdf
+  coordq agent list --role reader --capability http --max-load 0.5
+  coordq agent route "I was charged twice"
   coordq agent register ann --role reviewer --capability python --ttl 5m
   coordq agent update crawler --weight 2 --stand-ins crawler-b
-  coordq agent stand-in crawler crawler-b
 """
 
 
 @click.group("agent", cls=CLIGroup, epilog=_EXAMPLES)
 def agent_command(_cli: GlobalOptions) -> None:
-    """Find and register agents, and set their stand-ins.
+    """Find, register and describe agents.
 
     The agents of running workers are registered automatically.
     """
 
 
-@agent_command.command("list")
-def agent_list(cli: GlobalOptions) -> None:
-    """List all known agents, including those that are offline."""
-    agents = cli.client.agents.list()
-    empty = "There are no agents: start a worker."
-    cli.print_table(agents, AGENT_COLUMNS, agent_rows, empty=empty)
+agent_command.add_command(route_command)
 
 
 @agent_command.command("show")
@@ -62,46 +55,30 @@ def agent_show(cli: GlobalOptions, *, name: str) -> None:
     cli.print_fields(cli.client.agents.get(name), agent_fields)
 
 
-_filters = option_group(
-    option("--role", "Only agents with this role.", default=""),
-    option("--capability CAPABILITY", "Only agents with this capability.", multiple=True),
-    option("--zone", "Only agents in this zone.", default=""),
-)
-
-
-@agent_command.command("find")
+@agent_command.command("list")
 @click.argument("words", nargs=-1)
-@_filters
+@option("--role", "Only agents with this role.", default="")
+@option("--capability CAPABILITY", "Only agents with this capability.", multiple=True)
+@option("--zone", "Only agents in this zone.", default="")
 @option("--task NAME", "Only agents that run this task.", default="")
 @option("--max-load SHARE", "Only agents with at most this load, 0 to 1.", type=float)
 @option(
     "--state",
     "hosted: by a worker. external: registered by hand. online: one of these two.",
     choices=("online", "hosted", "external", "offline", "all"),
-    default="online",
+    default="all",
 )
 @option("--limit N", "How many to list at most.", type=int)
-def agent_find(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) -> None:
-    """List the agents that match all filters.
+def agent_list(cli: GlobalOptions, *, words: tuple[str, ...], **filters: Any) -> None:
+    """List the known agents, or those that match all filters.
 
-    Agents with more of the WORDS in their descriptions come first, then those with less load.
+    They are sorted by name. With WORDS, agents that have more of them in their descriptions come
+    first, then those with less load.
     """
     agents = cli.client.agents.find(text=" ".join(words), **_arguments(filters))
-    cli.print_table(agents, AGENT_COLUMNS, agent_rows, empty="No agent matches.")
-
-
-@agent_command.command("recommend")
-@click.argument("task", default="")
-@_filters
-@option("--prefer CAPABILITY", "Preferred capability.", multiple=True)
-@option("--similar-to TASK", "Count success at tasks like this one. Default: TASK.", default="")
-@option("--text WORDS", "Only agents with some of these words.", default="")
-@option("--limit -n", "How many to list at most.", type=int, default=3)
-def agent_recommend(cli: GlobalOptions, *, task: str, limit: int, **filters: Any) -> None:
-    """Recommend agents for a task, the best first, with reasons."""
-    found = cli.client.agents.recommend(task, limit=limit, **_arguments(filters))
-    empty = "No agent matches that is online and has no open circuit breaker."
-    cli.print_table(found, RECOMMENDATION_COLUMNS, recommendation_rows, empty=empty)
+    if not words:
+        agents.sort(key=lambda agent: agent.name)
+    cli.print_table(agents, AGENT_COLUMNS, agent_rows, empty="There are no such agents.")
 
 
 _description_options = option_group(
@@ -177,26 +154,11 @@ def agent_unregister(cli: GlobalOptions, *, name: str, forget: bool, yes: bool) 
     )
 
 
-@agent_command.command("stand-in")
-@click.argument("name")
-@click.argument("stand_in", required=False)
-@option("--end", "End the replacement.", is_flag=True)
-def agent_stand_in(cli: GlobalOptions, *, name: str, stand_in: str | None, end: bool) -> None:
-    """Let another agent stand in for an agent until that is online again."""
-    if (stand_in is None) != end:
-        raise click.UsageError("Give either the name of a stand-in, or --end.")
-    cli.client.agents.set_stand_in(name, stand_in, by=_operator())
-    cli.print(
-        {"agent": name, "stand_in": stand_in},
-        f"{stand_in} stands in for agent {name}" if stand_in else f"agent {name} has no stand-in",
-    )
-
-
 @agent_command.command("stats")
 def agent_stats(cli: GlobalOptions) -> None:
     """Show how many tasks each agent has run, and how long they took.
 
-    The numbers outlive workers, and include `coordq finish`. A failed attempt that is retried
+    The numbers outlive workers, and include `coordq task finish`. A failed attempt that is retried
     counts as failed. The rate of the last minute needs a supervisor.
     """
     cli.print_table(
@@ -219,10 +181,7 @@ def _given(options: dict[str, Any]) -> dict[str, Any]:
 
 def _arguments(options: dict[str, Any]) -> dict[str, Any]:
     """The options under the names of the client's arguments."""
-    names = {
-        "capability": "capabilities",
-        "prefer": "preferred_capabilities",
-    }
+    names = {"capability": "capabilities"}
     return {names.get(name, name): value for name, value in options.items()}
 
 

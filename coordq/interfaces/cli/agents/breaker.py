@@ -1,16 +1,15 @@
-"""`coordq breaker`: circuit breakers."""
+"""`coordq fleet breaker`: circuit breakers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from coordq.durations import format_duration
-from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.click_base import CLIGroup
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.param_types import DURATION
 from coordq.interfaces.cli.shared_options import reason_option, user_name
 from coordq.interfaces.views.table import Cell, Column, Fields, Row
 from coordq.interfaces.views.text_format import format_number, format_time, one_line
@@ -20,10 +19,9 @@ if TYPE_CHECKING:
 
 _EXAMPLES: Final = """\b
 Examples:
-  coordq breaker list
-  coordq breaker set openai --failures 10 --failure-rate 0.3 --slow 20s --recovery 1m
-  coordq breaker open openai --reason "maintenance"
-  coordq breaker reset openai
+  coordq fleet breaker list
+  coordq fleet breaker open openai --reason "maintenance"
+  coordq fleet breaker reset openai
 """
 _COLUMNS: Final = (
     Column("Subject"),
@@ -44,7 +42,7 @@ def breaker_command(_cli: GlobalOptions) -> None:
     """Show and control circuit breakers.
 
     A breaker opens when calls to its subject, such as an agent or a service, fail too often. Calls
-    are then refused until it closes.
+    are then refused until it closes. Its thresholds are set in Python, with `client.breakers.set`.
     """
 
 
@@ -101,35 +99,6 @@ def _state(view: BreakerView) -> Cell:
     return Cell(f"{state}, forced" if view.forced else state, _STYLES.get(state, ""))
 
 
-@breaker_command.command("set")
-@_subject_argument
-@option("--failures N", "Open after N failures. Default: 5.", type=int)
-@option("--failure-rate SHARE", "And if this share of the calls failed. Default: 0.5.", type=float)
-@option("--min-calls N", "And only after N calls. Default: 5.", type=int)
-@option("--slow", "Calls that take longer are slow. Default: no call is slow.", type=DURATION)
-@option("--slow-rate SHARE", "Open if this share is slow. Default: 0.8.", type=float)
-@option("--window", "Count the calls of this time. Default: 1m.", type=DURATION)
-@option("--recovery", "Stay open for this time. Default: 30s.", type=DURATION)
-@option("--probes N", "Then allow N trial calls before closing. Default: 3.", type=int)
-def breaker_set(cli: GlobalOptions, *, subject: str, **options: Any) -> None:
-    """Set when a circuit breaker opens and closes."""
-    thresholds = {name: value for name, value in options.items() if value is not None}
-    view = cli.client.breakers.set(subject, **thresholds)
-    _print_thresholds(cli, view)
-
-
-@breaker_command.command("unset")
-@_subject_argument
-def breaker_unset(cli: GlobalOptions, *, subject: str) -> None:
-    """Use the default thresholds for a circuit breaker again."""
-    view = cli.client.breakers.unset(subject)
-    _print_thresholds(cli, view)
-
-
-def _print_thresholds(cli: GlobalOptions, view: BreakerView) -> None:
-    cli.print(view, f"breaker {view.subject} opens at {view.thresholds.describe()}")
-
-
 @breaker_command.command("open")
 @_subject_argument
 @reason_option
@@ -138,17 +107,6 @@ def breaker_open(cli: GlobalOptions, *, subject: str, reason: str) -> None:
     cli.print(
         cli.client.breakers.open(subject, by=user_name(), reason=reason),
         f"breaker {subject} is open until it is reset",
-    )
-
-
-@breaker_command.command("close")
-@_subject_argument
-@reason_option
-def breaker_close(cli: GlobalOptions, *, subject: str, reason: str) -> None:
-    """Allow all calls to SUBJECT until the circuit breaker is reset, even if they fail."""
-    cli.print(
-        cli.client.breakers.close(subject, by=user_name(), reason=reason),
-        f"breaker {subject} is closed until it is reset",
     )
 
 

@@ -11,15 +11,15 @@ from coordq.interfaces.cli.agents.bus_channels import (
     bus_groups,
     bus_list,
     bus_show,
-    bus_topics,
 )
 from coordq.interfaces.cli.agents.bus_dead_letter import bus_dead_letter
 from coordq.interfaces.cli.agents.bus_delivery import bus_delivery
+from coordq.interfaces.cli.agents.session import session_command
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.message_body import body_options, read_body, read_json, read_lines
 from coordq.interfaces.cli.param_types import DURATION
-from coordq.interfaces.views.table import print_json, print_json_line, print_text
+from coordq.interfaces.views.table import print_json_line, print_text
 from coordq.interfaces.views.text_format import format_time_of_day, one_line, value_text
 from coordq.wording import pluralize
 
@@ -31,7 +31,6 @@ Examples:
   coordq bus publish orders.created order_id=7 amount=2
   coordq bus publish @ada --text "where are we?" --sender me
   coordq bus publish '*' --body '["stop"]' --priority critical
-  coordq bus publish --route "I was charged twice" order_id=7 --fallback desk
   coordq bus ask @ada --text "where are we?"
   coordq bus tail 'orders.*' 'task.failed'
 """
@@ -47,13 +46,6 @@ _message_options = option_group(
     option("--priority", choices=("critical", "normal", "low")),
     option("--expires", "Do not deliver it after this time.", type=DURATION),
 )
-_route_options = option_group(
-    option("--route", "CHANNEL is a text: send to agents whose interests match it.", is_flag=True),
-    option("--top N", "Send to N agents at most. Default: 1.", type=int),
-    option("--threshold SCORE", "Minimum similarity.", type=float),
-    option("--fallback NAME", "Agent or topic if no agent matches."),
-    option("--embedder NAME", "lexical (the default) or semantic."),
-)
 
 
 @bus_command.command("publish", epilog=_EXAMPLES)
@@ -68,7 +60,6 @@ _route_options = option_group(
     choices=("wait", "reject", "shed"),
     default="wait",
 )
-@_route_options
 def bus_publish(
     cli: GlobalOptions,
     *,
@@ -78,24 +69,15 @@ def bus_publish(
     text: str | None,
     file: str | None,
     on_full: str,
-    route: bool,
     **options: Any,
 ) -> None:
     """Publish a message, and print its id.
 
-    CHANNEL is a topic, @AGENT for the mailbox of an agent, or '*' for all mailboxes. With --route
-    it is a text, which is also the body if none is given. KEY=VALUE works as in `coordq enqueue`.
+    CHANNEL is a topic, @AGENT for the mailbox of an agent, or '*' for all mailboxes. KEY=VALUE
+    works as in `coordq enqueue`.
     """
-    routing = _take_routing_options(options, allowed=route)
     options = {key: value for key, value in options.items() if value}
     has_body = bool(pairs) or body is not None or text is not None
-    if route:
-        if file is not None:
-            raise click.UsageError("--file cannot be combined with --route.")
-        content, envelope = read_body(pairs, body, text) if has_body else (channel, {})
-        options |= envelope
-        _publish_to_matches(cli, channel, content, routing, {**options, "on_full": on_full})
-        return
     if file is not None and has_body:
         raise click.UsageError("--file cannot be combined with KEY=VALUE, --body or --text.")
     content, envelope = read_body(pairs, body, text)
@@ -112,31 +94,6 @@ def bus_publish(
     if unread:
         text = f"coordq: {channel} has no consumers: {pluralize(unread, 'message')} dropped"
         print_text(text, err=True)
-
-
-def _take_routing_options(options: dict[str, Any], *, allowed: bool) -> dict[str, Any]:
-    """Remove the options of --route from `options` and return them. Raises UsageError."""
-    names = ("top", "threshold", "fallback", "embedder")
-    routing = {name: value for name in names if (value := options.pop(name)) is not None}
-    if routing and not allowed:
-        raise click.UsageError(f"--{next(iter(routing))} needs --route.")
-    return routing
-
-
-def _publish_to_matches(
-    cli: GlobalOptions, text: str, body: Any, routing: dict[str, Any], options: dict[str, Any]
-) -> None:
-    """Send a message to the agents whose interests match a text."""
-    if embedder := routing.pop("embedder", None):
-        cli.client.routing.configure(embedder=embedder)
-    result = cli.client.bus.route(text, body, **routing, **options)
-    if cli.json:
-        print_json(result)
-        return
-    for one in result.sent:
-        print_text(f"{one.id}  {one.to}")
-    for line in result.explain():
-        print_text(f"coordq: {line}", err=True)
 
 
 @bus_command.command("ask")
@@ -224,11 +181,11 @@ def _read_lines(file: str) -> list[Any]:
 
 for _command in (
     bus_list,
-    bus_topics,
     bus_show,
     bus_groups,
     bus_capacity,
     bus_delivery,
     bus_dead_letter,
+    session_command,
 ):
     bus_command.add_command(_command)

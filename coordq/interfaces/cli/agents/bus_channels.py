@@ -1,4 +1,4 @@
-"""`coordq bus list`, `topics`, `show`, `groups` and `capacity`."""
+"""`coordq bus list`, `show`, `groups` and `capacity`."""
 
 from __future__ import annotations
 
@@ -55,20 +55,7 @@ def bus_list(cli: GlobalOptions, *, limit: int) -> None:
 
     The last used one comes first.
     """
-    _print_channels(cli, limit, topics_only=False)
-
-
-@click.command("topics", cls=CLICommand)
-@limit_option()
-def bus_topics(cli: GlobalOptions, *, limit: int) -> None:
-    """List topics in use, the last used one first."""
-    _print_channels(cli, limit, topics_only=True)
-
-
-def _print_channels(cli: GlobalOptions, limit: int, *, topics_only: bool) -> None:
     views = cli.client.bus.channels(limit=limit)
-    if topics_only:
-        views = [view for view in views if view.name[0] not in "@*~!"]
     empty = "No channel has been used recently."
     cli.print_table(views, _CHANNEL_COLUMNS, _channel_rows, empty=empty)
 

@@ -1,4 +1,4 @@
-"""`coordq session list` and `coordq session show`."""
+"""`coordq bus session list` and `coordq bus session show`."""
 
 from __future__ import annotations
 

@@ -36,6 +36,11 @@ SECTIONS: Final[Sections] = {
         "log": CommandSpec(_DATA, "Append to an ordered log, read it, and trim it."),
         "leader": CommandSpec(_DATA, "Show the last winner of an election, and its epoch."),
     },
+    "Planning": {
+        "advise": CommandSpec(
+            "agents.advise", "Recommend a consensus strategy for a number of agents."
+        ),
+    },
 }
 
 consensus_command = LazyGroup(

@@ -1,4 +1,4 @@
-"""`coordq gossip`."""
+"""`coordq fleet gossip`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _seeds_option = option(
 
 @click.group("gossip", cls=CLIGroup)
 def gossip_command(_cli: GlobalOptions) -> None:
-    """See who is alive and spread small messages, without Redis.
+    """See who is alive, without Redis.
 
     The commands join as a member while they run. They need the key of the others, in
     COORDQ_GOSSIP_KEY or in the file COORDQ_GOSSIP_KEY_FILE.
@@ -80,21 +80,6 @@ def gossip_events(cli: GlobalOptions, *, timeout: float | None, seeds: str) -> N
         else:
             detail = event.to_json()["data"] if event.kind == "broadcast" else _pairs(event.member)
             print_text((event.kind, event.member.name, detail))
-
-
-@gossip_command.command("broadcast")
-@click.argument("text")
-@_seeds_option
-def gossip_broadcast(cli: GlobalOptions, *, text: str, seeds: str) -> None:
-    """Send up to 256 bytes to all members; none confirms it."""
-    from coordq.fleet.gossip.local_member import encode_broadcast
-    from coordq.wording import pluralize
-
-    data = encode_broadcast(text)
-    own = _join(cli, seeds)
-    own.broadcast(data)
-    others = len(own.members()) - 1
-    cli.print({"bytes": len(data), "members": others}, f"sent to {pluralize(others, 'member')}")
 
 
 @gossip_command.command("rotate-key")

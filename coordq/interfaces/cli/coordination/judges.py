@@ -11,6 +11,11 @@ import click
 from coordq import settings
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.coordination.consensus_option import consensus_option, consensus_url
+from coordq.interfaces.cli.coordination.verdicts import (
+    evidence_command,
+    records_command,
+    verdict_command,
+)
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.shared_options import log_options
 from coordq.interfaces.views.table import Column, Row, print_table, print_text
@@ -55,6 +60,10 @@ _change_options = option_group(
 @click.group("judges", cls=CLIGroup, epilog=_EXAMPLES)
 def judges_command(_cli: GlobalOptions) -> None:
     """Admit and run the agents that sign verdicts, and check their signatures."""
+
+
+for _command in (verdict_command, records_command, evidence_command):
+    judges_command.add_command(_command)
 
 
 def _judges(cli: GlobalOptions) -> JudgesAPI:
@@ -136,7 +145,6 @@ def judges_key(cli: GlobalOptions, *, path: str, show: bool) -> None:
 
 @judges_command.command("create")
 @option("--faults N", "How many judges may lie. The list needs 3N+1.", type=int, default=1)
-@option("--work-bits N", "Admission costs 2^N hashes. Default: off.", type=int, default=0)
 @_change_options
 def judges_create(cli: GlobalOptions, **options: Any) -> None:
     """Create an empty list of judges, which only this key can change."""
@@ -150,7 +158,6 @@ def judges_create(cli: GlobalOptions, **options: Any) -> None:
 @option("--owner TEXT", "Who controls its key. No two judges share an owner.", required=True)
 @option("--role TEXT", "Its role, shown with each verdict.", default="")
 @option("--model TEXT", "Its model, shown with each verdict.", default="")
-@option("--proof-of-work N", "What `coordq judges proof-of-work` printed.", type=int)
 @_change_options
 def judges_admit(cli: GlobalOptions, *, name: str, **options: Any) -> None:
     """Add a judge to the list."""
@@ -216,15 +223,6 @@ def judges_replace_key(cli: GlobalOptions, *, name: str, **options: Any) -> None
     """Give a judge a new public key."""
     judges = _judges(cli).replace_key(name, **options)
     cli.print(judges, f"Replaced the key of {name}. {_summary(judges)}")
-
-
-@judges_command.command("proof-of-work")
-@click.argument("public_key")
-@_read_options
-def judges_proof_of_work(cli: GlobalOptions, *, public_key: str, **options: Any) -> None:
-    """Compute the number that admission needs in a group with --work-bits."""
-    proof = _trusted_list(cli, **options).find_proof_of_work(public_key)
-    cli.print({"proof_of_work": proof}, str(proof))
 
 
 @judges_command.command("verify")

@@ -1,4 +1,4 @@
-"""`coordq verdicts`: what judges have decided, and how each has behaved."""
+"""`coordq judges verdict`, `records` and `evidence`: what judges have decided and done."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from coordq.errors import InvalidOption
-from coordq.interfaces.cli.click_base import CLIGroup, option
+from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.coordination.consensus_option import consensus_option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import Column, Row
@@ -23,14 +23,12 @@ _RECORD_COLUMNS: Final = (
 )
 _group_option = option("--group NAME", "The group of judges.", default="default")
 
-verdicts_command = CLIGroup("verdicts", help="Show verdicts, records of judges, and evidence.")
 
-
-@verdicts_command.command("show")
+@click.command("verdict", cls=CLICommand)
 @click.argument("task_id", metavar="ID")
 @option("--certificate FILE", "Save the certificate, for `coordq judges verify`.")
 @consensus_option
-def verdicts_show(cli: GlobalOptions, *, task_id: str, certificate: str | None) -> None:
+def verdict_command(cli: GlobalOptions, *, task_id: str, certificate: str | None) -> None:
     """Verify the verdict of a task, and show it with its judges and their dissent."""
     verdict = cli.client.verdicts.get(task_id)
     if certificate:
@@ -38,10 +36,10 @@ def verdicts_show(cli: GlobalOptions, *, task_id: str, certificate: str | None) 
     cli.print_fields(verdict, verdict_fields)
 
 
-@verdicts_command.command("records")
+@click.command("records", cls=CLICommand)
 @_group_option
 @consensus_option
-def verdicts_records(cli: GlobalOptions, *, group: str) -> None:
+def records_command(cli: GlobalOptions, *, group: str) -> None:
     """Show how each judge has behaved.
 
     Late votes are normal, since a verdict waits only for a quorum. Dissent excludes nobody.
@@ -58,11 +56,11 @@ def _record_rows(records: Iterable[dict[str, Any]]) -> Iterable[Row]:
         yield (one["judge"], *(str(one[name]) for name in _COUNTERS), agreement)
 
 
-@verdicts_command.command("evidence")
+@click.command("evidence", cls=CLICommand)
 @option("--save FOLDER", "Write NAME.evidence for each judge, for `coordq judges exclude`.")
 @_group_option
 @consensus_option
-def verdicts_evidence(cli: GlobalOptions, *, save: str | None, group: str) -> None:
+def evidence_command(cli: GlobalOptions, *, save: str | None, group: str) -> None:
     """List the judges that signed contradicting votes."""
     found = cli.client.verdicts.evidence(group)
     if save:

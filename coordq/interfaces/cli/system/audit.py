@@ -1,4 +1,4 @@
-"""`coordq audit`."""
+"""`coordq queue audit`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def audit_command(cli: GlobalOptions, *, repair: bool) -> None:
         problems = pluralize(len(findings), "problem")
         result = "no problems" if not findings else f"{problems}, now repaired"
         if findings and not repair:
-            result = f"{problems}. Repair them: coordq audit --repair"
+            result = f"{problems}. Repair them: coordq queue audit --repair"
         print_text(f"Checked {pluralize(tasks, 'task')}: {result}", err=True)
         for name in unsettled:
             print_text(

@@ -1,4 +1,4 @@
-"""`coordq claim`, `beat` and `finish`: take tasks from a shell, or from any other language."""
+"""`coordq task claim`, `beat` and `finish`: take tasks from a shell, or from any other language."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from coordq.json_fields import read_json
 
 _EXAMPLE: Final = """\b
 Example:
-  task=$(coordq claim --me ada --role writer --wait 1m --json)
+  task=$(coordq task claim --me ada --role writer --wait 1m --json)
   token=$(printf %s "$task" | jq -r .token)    # .name and .args say what to do
-  coordq beat "$token" --done 1 --total 2
-  coordq finish "$token" --text "the result"
+  coordq task beat "$token" --done 1 --total 2
+  coordq task finish "$token" --text "the result"
 """
 
 
@@ -36,8 +36,8 @@ def claim_command(
     """Claim a task, to run it without a worker.
 
     Takes the next task that needs no other role or capabilities; with NAMEs, only one of these
-    names. Prints the token for `coordq beat` and `coordq finish`; with --json also id, name, args,
-    attempt and fence. The exit code is 3 when there is no such task.
+    names. Prints the token for `coordq task beat` and `coordq task finish`; with --json also id,
+    name, args, attempt and fence. The exit code is 3 when there is no such task.
 
     With --role or --capability, a task that requires nothing is taken only by its NAME.
     """
@@ -69,8 +69,8 @@ def beat_command(
 ) -> None:
     """Renew the lease of a claimed task, and report its progress.
 
-    TOKEN is from `coordq claim`. Stop working when the claim is lost (stale-claim, exit code 5) or
-    the task was cancelled (task-cancelled, exit code 1).
+    TOKEN is from `coordq task claim`. Stop working when the claim is lost (stale-claim, exit code
+    5) or the task was cancelled (task-cancelled, exit code 1).
     """
     task = cli.client.tasks.claimed(token)
     solutions = []
@@ -108,8 +108,8 @@ def finish_command(
 ) -> None:
     """End a claimed task with a result or an error, or give it back.
 
-    TOKEN is from `coordq claim`. Repeating the command has no second effect; another result,
-    error or outcome is refused (stale-claim). Other errors are those of `coordq beat`.
+    TOKEN is from `coordq task claim`. Repeating the command has no second effect; another result,
+    error or outcome is refused (stale-claim). Other errors are those of `coordq task beat`.
     """
     if sum(one is not None for one in (result, text, error)) + release > 1:
         raise click.UsageError("Give only one of --result, --text, --error and --release.")

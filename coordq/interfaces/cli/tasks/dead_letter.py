@@ -1,8 +1,7 @@
-"""`coordq dead-letter`: tasks that failed for good."""
+"""`coordq queue dead-letter`: tasks that failed for good."""
 
 from __future__ import annotations
 
-from coordq.client.operations.dead_letters import describe_kept
 from coordq.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -22,7 +21,7 @@ from coordq.interfaces.cli.tasks.list_show import find_tasks, print_tasks
 from coordq.wording import pluralize
 
 dead_letter_command = CLIGroup(
-    "dead-letter", help="List, requeue and purge tasks that failed for good."
+    "dead-letter", help="List, requeue and purge tasks that have used up their retries."
 )
 
 
@@ -80,6 +79,8 @@ def dead_letter_purge(
     yes: bool,
 ) -> None:
     """Delete dead letters for good; at most 10,000 at once."""
+    from coordq.client.operations.dead_letters import describe_kept
+
     check_selection(ids, filtered=all or bool(queue or name or older_than))
     selected = pluralize(len(set(ids)), "dead letter") if ids else "all dead letters"
     selected += f" named {name}" if name else ""

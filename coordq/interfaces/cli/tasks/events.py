@@ -1,4 +1,4 @@
-"""`coordq events`."""
+"""`coordq task events`."""
 
 from __future__ import annotations
 

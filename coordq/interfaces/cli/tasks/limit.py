@@ -1,4 +1,4 @@
-"""`coordq limit`: limits of rate, concurrency and budget."""
+"""`coordq queue limit`: limits of rate, concurrency and budget."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ if TYPE_CHECKING:
 
 _EXAMPLES: Final = """\b
 Examples:
-  coordq limit set openai --rate 100/min            # for each key of openai:<key>
-  coordq limit set openai:gpt-4 --rate 20/min --concurrency 4
-  coordq limit set queue:reports --concurrency 2
-  coordq limit set task:rebuild --concurrency 1 --on-conflict cancel-oldest
-  coordq limit set tenant --budget 50000/day        # for each tenant
+  coordq queue limit set openai --rate 100/min            # for each key of openai:<key>
+  coordq queue limit set openai:gpt-4 --rate 20/min --concurrency 4
+  coordq queue limit set queue:reports --concurrency 2
+  coordq queue limit set task:rebuild --concurrency 1 --on-conflict cancel-oldest
+  coordq queue limit set tenant --budget 50000/day        # for each tenant
 """
 _COLUMNS: Final = (
     Column("Limit"),

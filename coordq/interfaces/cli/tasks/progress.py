@@ -1,4 +1,4 @@
-"""`coordq progress`."""
+"""`coordq task progress`."""
 
 from __future__ import annotations
 

@@ -10,13 +10,21 @@ from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import SIZE
 from coordq.interfaces.cli.shared_options import confirm, yes_option
+from coordq.interfaces.cli.system.audit import audit_command
+from coordq.interfaces.cli.tasks.dead_letter import dead_letter_command
+from coordq.interfaces.cli.tasks.limit import limit_command
+from coordq.interfaces.cli.tasks.tenant import tenant_command
 from coordq.interfaces.views.tasks import QUEUE_COLUMNS, queue_fields, queue_rows
 from coordq.interfaces.views.text_format import format_number
 from coordq.wording import pluralize
 
 AMOUNT: Final = click.IntRange(min=0)
 
-queue_command = CLIGroup("queue", help="Show, pause, configure and purge queues.")
+queue_command = CLIGroup(
+    "queue",
+    help="Manage queues, with their limits, tenants and dead letters.",
+    commands=[limit_command, tenant_command, dead_letter_command, audit_command],
+)
 
 
 @queue_command.command("list")

@@ -1,4 +1,4 @@
-"""`coordq tenant`: tenants and their shares of the queues."""
+"""`coordq queue tenant`: tenants and their shares of the queues."""
 
 from __future__ import annotations
 
@@ -56,18 +56,5 @@ def tenant_weight(cli: GlobalOptions, *, name: str, weight: float, queue: str) -
     WEIGHT is from 0.001 to 1000. Tenants without a weight have 1.
     """
     tenant = cli.client.tenants.set_weight(name, weight, queue=queue)
-    cli.print(tenant, f"tenant {name} has the weight {weight:g}{_at(queue)}")
-
-
-@tenant_command.command("delete")
-@click.argument("name")
-@option("--queue -q NAME", "Only the weight for this queue.", default="")
-def tenant_delete(cli: GlobalOptions, *, name: str, queue: str) -> None:
-    """Delete the weights and counters of a tenant; its tasks stay."""
-    cli.client.tenants.delete(name, queue=queue)
-    fields = {"name": name, "deleted": True} | ({"queue": queue} if queue else {})
-    cli.print(fields, f"tenant {name} is deleted{_at(queue)}")
-
-
-def _at(queue: str) -> str:
-    return f" in queue {queue}" if queue else ""
+    where = f" in queue {queue}" if queue else ""
+    cli.print(tenant, f"tenant {name} has the weight {weight:g}{where}")

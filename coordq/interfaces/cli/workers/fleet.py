@@ -11,6 +11,7 @@ SECTIONS: Final = {
         "status": CommandSpec(
             "workers.fleet_state", "Show the leader, the health of the workers, and the mode."
         ),
+        "workers": CommandSpec("workers.workers", "List, drain and stop workers."),
         "ping": CommandSpec("workers.fleet_state", "Measure the round trip to every agent."),
         "forget": CommandSpec(
             "workers.fleet_state", "Remove a dead worker, and release its tasks."
@@ -26,6 +27,7 @@ SECTIONS: Final = {
         ),
     },
     "Groups of workers on one machine": {
+        "init": CommandSpec("system.init", "Create a project with workers."),
         "up": CommandSpec(
             "workers.fleet_groups", "Run groups of workers, and restart those that crash."
         ),
@@ -36,11 +38,16 @@ SECTIONS: Final = {
         ),
         "down": CommandSpec("workers.fleet_groups", "End a fleet after its running tasks."),
     },
+    "Communication between agents": {
+        "topology": CommandSpec("agents.topology", "Set which agents may talk to each other."),
+        "breaker": CommandSpec("agents.breaker", "Show and control circuit breakers."),
+        "gossip": CommandSpec("coordination.gossip", "See who is alive, without Redis."),
+    },
 }
 
 fleet_command = LazyGroup(
     "fleet",
     sections=SECTIONS,
     no_args_is_help=True,
-    help="Show the state of all workers, and run groups of workers.",
+    help="Show and control the workers, and run groups of them.",
 )

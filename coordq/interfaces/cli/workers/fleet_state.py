@@ -51,7 +51,7 @@ def ping_command(cli: GlobalOptions, *, timeout: float) -> None:
 def forget_command(cli: GlobalOptions, *, name: str, yes: bool) -> None:
     """Remove a dead worker, and release its tasks.
 
-    It is refused for a worker that still sends heartbeats: use `coordq workers stop`.
+    It is refused for a worker that still sends heartbeats: use `coordq fleet workers stop`.
     """
     confirm(f"Forget worker {name!r}? If it still runs, its tasks may run twice.", yes=yes)
     released = cli.client.fleet.forget(name, by=user_name())

@@ -1,4 +1,4 @@
-"""`coordq workers` and `coordq stats`."""
+"""`coordq fleet workers` and `coordq stats`."""
 
 from __future__ import annotations
 

@@ -103,7 +103,9 @@ def find_blockers(view: FlowView, held: Sequence[tuple[StepView, str]]) -> Block
     if not waiting:
         return None
     names = _keys_of(view, (step.id for step in waiting))
-    return _blocker("waiting", waiting, f"nothing releases {names}: run `coordq audit --repair`")
+    return _blocker(
+        "waiting", waiting, f"nothing releases {names}: run `coordq queue audit --repair`"
+    )
 
 
 def restart_loop(view: FlowView, step: StepView, times: int) -> Blocker:

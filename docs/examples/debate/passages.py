@@ -1,4 +1,4 @@
-"""Finds passages in texts that match a question, for the debate demo."""
+"""Finds passages in texts that match a question."""
 
 from __future__ import annotations
 
@@ -13,8 +13,6 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from coordq.interfaces.demo.sources import SKIPPED_FOLDERS
-
 TEXT_FILES: Final = (".md", ".rst", ".txt")
 PASSAGE_MIN: Final = 40
 PASSAGE_MAX: Final = 400
@@ -26,7 +24,11 @@ _COMMON: Final = """
     what when where who why does done into than then them there their one two all any each other
     some such only also but you your our out use used using
 """
-SKIPPED: Final = SKIPPED_FOLDERS | {
+SKIPPED: Final = {
+    "site-packages",
+    "dist-packages",
+    "node_modules",
+    "__pycache__",
     "test",
     "tests",
     "idlelib",

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Final
 
+from benchmarks.routes.labelled_texts import LabelledText
 from coordq.confidence_interval import wilson_interval
 from coordq.errors import InvalidOption
-from coordq.fleet.semantic.evaluation_set import LabelledText
 from coordq.fleet.semantic.router import SemanticRouter
 from coordq.json_fields import JSONFields
 from coordq.number_validation import is_number

@@ -1,10 +1,8 @@
-"""`coordq init`, `completion` and `version`, which do not need Redis."""
+"""`coordq fleet init`, which does not need Redis."""
 
 from __future__ import annotations
 
-import platform
 import re
-import sys
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +11,6 @@ import click
 from coordq.errors import InvalidInput, Refused
 from coordq.interfaces.cli.click_base import CLICommand
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.views.table import print_text
 
 _README: Final = """# {name}
 
@@ -126,39 +123,3 @@ def _check_no_conflict(folder: Path, files: dict[Path, str]) -> None:
             f"{existing[0]} exists already; nothing was changed. Use another folder.",
             existing=[str(path) for path in existing],
         )
-
-
-@click.command("completion", cls=CLICommand)
-@click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
-def completion_command(_cli: GlobalOptions, *, shell: str) -> None:
-    r"""Print the completion script for a shell.
-
-    \b
-    bash: coordq completion bash > ~/.local/share/bash-completion/completions/coordq
-    zsh:  coordq completion zsh > "${fpath[1]}/_coordq"
-    fish: coordq completion fish > ~/.config/fish/completions/coordq.fish
-    """
-    from click.shell_completion import get_completion_class
-
-    from coordq.interfaces.cli.root import cli
-
-    completion = get_completion_class(shell)
-    assert completion is not None
-    print_text(*completion(cli, {}, "coordq", "_COORDQ_COMPLETE").source().split("\n"))
-
-
-@click.command("version", cls=CLICommand)
-def version_command(cli: GlobalOptions) -> None:
-    """Print the versions of coordq and its dependencies."""
-    from importlib.metadata import PackageNotFoundError, version
-
-    import coordq
-
-    versions = {"coordq": coordq.__version__, "python": platform.python_version()}
-    for package in ("redis", "hiredis", "uvloop"):
-        try:
-            versions[package] = version(package)
-        except PackageNotFoundError:
-            versions[package] = "none"
-    versions["system"] = f"{sys.platform} {platform.machine()}"
-    cli.print_fields(versions, lambda found: list(found.items()))

@@ -1,4 +1,4 @@
-"""The agents of the team demo. They use only the public API, and no language model.
+"""The agents of the team. They follow simple rules, and use no language model.
 
 No agent knows that a deploy needs its migration. The planner finds that out by trying, and a later
 planner only by searching the memory.
@@ -7,16 +7,14 @@ planner only by searching the memory.
 from __future__ import annotations
 
 import sqlite3
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.errors import RedisUnreachable, TaskFailed
+from coordq.errors import TaskFailed
 
 if TYPE_CHECKING:
     from coordq import AsyncClient, AsyncPlan, MemoryEntry
-    from coordq.interfaces.demo.screen import Screen
-    from coordq.interfaces.demo.shop import Shop
+    from release_steps import Shop
 
 TEAM: Final = {
     "planner": "ada",
@@ -44,12 +42,11 @@ class TeamAgent:
     role: str
     client: AsyncClient
     plan: AsyncPlan
-    screen: Screen
     has_memory: bool
 
     def say(self, text: str) -> None:
         """Print a line under the agent's name."""
-        self.screen.say(f"  {self.plan.me:<4} {self.role:<9}  {text}")
+        print(f"  {self.plan.me:<4} {self.role:<9}  {text}")
 
     async def remember(self, content: str, **options: Any) -> None:
         """Add an entry to the memory of the team, if there is one."""
@@ -59,8 +56,7 @@ class TeamAgent:
     async def work(self, shop: Shop) -> None:
         """Claim and do the tasks for the agent's role, until it is cancelled."""
         while True:
-            with suppress(RedisUnreachable):  # it is cut off, and keeps trying
-                await self._do_next_task(shop)
+            await self._do_next_task(shop)
 
     async def _do_next_task(self, shop: Shop) -> None:
         task = await self.client.tasks.claim(me=self.plan.me, role=self.role, wait=STEP_S)
@@ -106,7 +102,7 @@ class ReleasePlanner:
         self._agent.say(f"plans: {', '.join(self.remaining)}")
 
     async def _apply_lessons(self, step: str, title: str) -> None:
-        memory = self._agent.client.memory.using(embedder="none")  # a demo downloads no model
+        memory = self._agent.client.memory.using(embedder="none")  # this downloads no model
         for entry in await memory.search(title, limit=5):
             lesson = entry.data or {}
             later = self.remaining[self.remaining.index(step) + 1 :]

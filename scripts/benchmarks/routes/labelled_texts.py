@@ -1,7 +1,7 @@
 """Labelled texts: texts with their expected route, to evaluate routers.
 
 The files are YAML, JSON or TOML. They may contain what a file of routes does (see
-`routes_file.py`), and
+`coordq/fleet/semantic/routes_file.py`), and
 
     requests:                   # by route; an inner list is one request in several wordings
       billing:

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from benchmarks.routes.labelled_texts import KINDS, LabelledText
 from coordq.fleet.semantic.decision import RouteDecision
-from coordq.fleet.semantic.evaluation_set import KINDS, LabelledText
 from coordq.fleet.semantic.router import SemanticRouter
 from coordq.json_fields import JSONFields
 

@@ -1,18 +1,19 @@
-"""Tests of `coordq demo debate`."""
+"""Tests of the example in docs/examples/debate."""
 
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from coordq.errors import InvalidOption
-from coordq.interfaces.demo.debate import run_debate
-from coordq.interfaces.demo.debaters import NAMES, argue, choose_position, leading_position
-from coordq.interfaces.demo.passages import Corpus, Passage, read
+from debaters import NAMES, argue, choose_position, leading_position
+from passages import Corpus, Passage, read
 
+PROGRAM = [sys.executable, str(Path(__file__).parents[2] / "docs/examples/debate/debate.py")]
 TEXTS = {
     "asyncio.md": "A task waits for another task by awaiting it, and nothing else is blocked.",
     "threading.md": "A thread waits for another thread by joining it, which may block for ever.",
@@ -85,21 +86,24 @@ def test_leading_and_chosen_positions() -> None:
 
 def test_missing_corpus_is_refused(tmp_path: Path) -> None:
     """No process is started."""
-    with pytest.raises(InvalidOption, match="There is no file or folder"):
-        run_debate(corpus=tmp_path / "nowhere")
+    command = [*PROGRAM, "--texts", str(tmp_path / "nowhere")]
+
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 2
+    assert "There is no file or folder" in done.stderr
 
 
 @pytest.mark.slow
 @pytest.mark.chaos
 @pytest.mark.live
-def test_debate_with_a_killed_agent(
-    corpus: Path, redis_url: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_debate_with_a_killed_agent(corpus: Path, redis_url: str, tmp_path: Path) -> None:
     """Each turn is spoken once and in order."""
-    code = run_debate(QUESTION, corpus=corpus, rounds=2, url=redis_url, json=True)
+    options = ["--texts", str(corpus), "--rounds", "2", "--url", redis_url]
 
-    report = json.loads(capsys.readouterr().out)
-    assert code == 0
+    subprocess.run([*PROGRAM, QUESTION, *options, "--report", tmp_path / "report"], check=True)
+
+    report = json.loads((tmp_path / "report").read_text())
     assert report["ok"]
     assert len(report["by_stand_in"]) == 1, "its turn of the second round"
     agents = [name for opinion in report["votes"]["opinions"] for name in opinion["agents"]]

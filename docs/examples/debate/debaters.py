@@ -1,10 +1,10 @@
-"""The agents of the debate demo: five debaters and a stand-in.
+"""The agents of the debate: five debaters and a stand-in.
 
 They speak one after the other in a session. Each reads the transcript, searches the texts for a
 passage that has not been quoted, and uses it for a position or against the leading one. At the end
 each votes for a position. They are not language models: they show how agents use coordq.
 
-`coordq demo debate` runs them. You can also invite them to your own sessions.
+debate.py runs them. You can also invite them to your own sessions.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordq import Agent, Context
-from coordq.interfaces.demo.passages import Corpus, Passage, read, words
+from passages import Corpus, Passage, read, words
 
 NAMES: Final = ("finder", "practitioner", "sceptic", "archivist", "advocate")
 STAND_IN: Final = "substitute"

@@ -1,4 +1,4 @@
-"""The work of the team demo: releases of a tiny shop, each of which needs a new column."""
+"""The work of the team: releases of a tiny shop, each of which needs a new column."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Shop:
 
     def build(self, feature: str) -> str:
         """Write the code of the release."""
-        query = f"SELECT id, {feature} FROM orders"  # noqa: S608 - a constant of the demo
+        query = f"SELECT id, {feature} FROM orders"  # noqa: S608 - a constant of this example
         (self._folder / "checkout.sql").write_text(query)
         return f"built a checkout that reads orders.{feature}"
 

@@ -1,0 +1,1 @@
+"""Labelled texts, the accuracy of a semantic router on them, and thresholds that fit them."""
