@@ -30,6 +30,11 @@ SECTIONS: Final[Sections] = {
         "log": CommandSpec(_DATA, "Print index and value of each entry of a log, in order."),
         "leader": CommandSpec(_DATA, "Show the last winner of an election, and its epoch."),
     },
+    "Planning": {
+        "advise": CommandSpec(
+            "agents.advise", "Recommend a consensus strategy for a number of agents."
+        ),
+    },
 }
 
 consensus_command = LazyGroup(
