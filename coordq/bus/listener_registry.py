@@ -78,14 +78,14 @@ def get_listeners(
 ) -> Call[list[list[RegisteredListener]]]:
     """The listeners of each version of a group that has a live member.
 
-    restarting: also of those whose last member has left within 30 seconds.
+    restarting: after them, also of those that had one within the last ten minutes.
     """
     return Call("bus/get_listeners", shard, (group, int(restarting)), _read_versions)
 
 
 def _read_versions(reply: Any) -> list[list[RegisteredListener]]:
     versions = []
-    for text in sorted(reply):
+    for text in reply:
         with suppress(*READ_ERRORS):
             versions.append(
                 [

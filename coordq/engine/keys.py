@@ -118,6 +118,11 @@ def marker(root: str, queue: str, route: str) -> str:
     return f"{root}marker:{queue}:{route}"
 
 
+def code_versions(root: str) -> str:
+    """The versions of the code that workers have run recently: ZSET on shard 0, expires."""
+    return f"{root}code-versions"
+
+
 def reroute(root: str, code_version: str) -> str:
     """Scheduled tasks that workers of a code version may take at once: ZSET, expires."""
     return f"{root}reroute:{code_version}"

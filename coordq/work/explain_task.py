@@ -117,7 +117,7 @@ def _explain_scheduled(task: Task) -> str:
         return (
             f"A worker could not read its arguments ({_message(task).rstrip('.')}). It waits for a "
             "worker with another version of the code, and has used no attempt for that. Whether "
-            f"one is still alive is checked {when}."
+            f"one is alive or may be restarting is checked {when}."
         )
     if task.attempt and task.error:
         return (

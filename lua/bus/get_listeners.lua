@@ -4,9 +4,9 @@ bus/get_listeners: lists the versions of a consumer group that live workers run.
 KEYS[1]  root      prefix of every key of the shard
 
 ARGV[1]  group     its name
-ARGV[2]  left      1: also versions whose last worker has just left, and may be restarting
+ARGV[2]  left      1: also versions without a live worker that may be restarting
 
-Returns  {text, ...}: settings and listeners of each version, see lib/group_versions
+Returns  {text, ...}: settings and listeners of each version, see lib/group_versions; the live ones first
 
 If no lease is left, not even that of the worker that asks, Redis was away: all versions count that have not left.
 ]]
@@ -18,5 +18,7 @@ for _, version in ipairs(read_versions(ARGV[1])) do
   if list and has_listeners(version.text) then table.insert(list, version.text) end
 end
 local found = #live > 0 and live or silent
+table.sort(found)
+table.sort(restarting)
 for _, text in ipairs(restarting) do table.insert(found, text) end
 return found

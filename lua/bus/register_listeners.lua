@@ -15,12 +15,13 @@ Returns  the max_deliveries that was named for the group itself (see lib/save_gr
 The group gets the patterns of all versions, and the largest of their settings; but their defaults replace no setting
 that was named for the group.
 
-A version is removed 30 s after its last worker has renewed or left, which is time for a restart. Only a worker that has
-renewed in time itself does that, so that an outage of Redis removes nothing; a late one gives the others 15 s more.
-A worker that joins after all others have left replaces their versions at once.
+A version is removed ten minutes after the lease of its last worker has ended, which is time for a deploy. Only a worker
+that has renewed in time itself does that, so that an outage of Redis removes nothing; a late one extends the leases of
+the others by 15 s. A worker that joins after all others have left replaces their settings at once, but not their
+patterns: it may only be the first one to be back.
 
 A subscription is a member without listeners. It adds patterns, changes only the settings that it names, and does not
-bring a deleted group back by a renewal.
+bring a deleted group back by a renewal. It is removed when its lease has ended, or when it is replaced.
 ]]
 -- first, as Redis allows it at maxmemory: a full Redis needs workers that drain it
 redis.call('PERSIST', KEYS[1] .. 'bus:consumer-heartbeats')
@@ -35,9 +36,20 @@ local is_subscription = not has_listeners(ARGV[5])
 
 local function add_member(name, for_ms)
   redis.call('ZADD', members, string.format('%.0f', now + for_ms), name)
+  redis.call('ZREM', members, REPLACED)
   redis.call('PEXPIRE', members, KEEP_MS)
   local expired = redis.call('ZRANGEBYSCORE', members, '-inf', string.format('%.0f', now), 'LIMIT', 0, PAGE)
   if #expired > 0 then redis.call('ZREM', members, unpack(expired)) end
+end
+
+local function mark_replaced(version)
+  local key = members_key(group, version.id)
+  local lease_end = redis.call('ZSCORE', key, LEFT)
+  if lease_end then
+    redis.call('ZADD', key, lease_end, REPLACED)
+    redis.call('ZREM', key, LEFT)
+  end
+  version.replaced = true
 end
 
 -- Removes the other versions that have ended. Returns the texts of the rest, and whether any was removed.
@@ -47,12 +59,15 @@ local function remove_ended()
   local all_left = action == 'join'
   for _, version in ipairs(versions) do all_left = all_left and version.left end
   for _, version in ipairs(versions) do
-    if version.id ~= ARGV[4] and (all_left or in_time and not version.kept) then
+    local replaced = all_left and not (version.kept and has_listeners(version.text))
+    if version.id ~= ARGV[4] and (replaced or in_time and not version.kept) then
       redis.call('HDEL', versions_key, version.id)
       redis.call('UNLINK', members_key(group, version.id))
       removed = true
     elseif version.id ~= ARGV[4] then
-      texts[#texts + 1] = version.text
+      if all_left then mark_replaced(version) end
+      -- without its listeners, a version adds only its patterns
+      texts[#texts + 1] = version.replaced and string.match(version.text, '^[^\n]*') or version.text
       if action == 'renew' and not in_time and not version.left then
         redis.call('ZADD', members_key(group, version.id), string.format('%.0f', now + LEASE_MS / 2), LATE)
       end

@@ -11,8 +11,8 @@ ARGV[5...]         the positions of the settings that are no defaults, from 1
 
 Returns  1 when it has these settings now, 0 when it exists with others and was not changed
 
-It gets what is published from now on. It keeps the patterns of its live members. bus/cleanup makes dead letters of
-messages that it no longer subscribes to.
+It gets what is published from now on. It keeps the patterns of members that are live, and of listeners that may be
+restarting. bus/cleanup makes dead letters of messages that it no longer subscribes to.
 ]]
 --- @include lib/clock
 --- @include lib/group_versions
@@ -22,7 +22,8 @@ local before = redis.call('HGET', KEYS[1] .. 'bus:groups', group)
 if before and ARGV[4] == '1' then return before == settings and 1 or 0 end
 local FORM, wants_events = '^(%d+ %d+ %d %d %d+ )(%d)([^\n]*)', ARGV[3] == '1'
 for _, version in ipairs(read_versions(group)) do
-  local _, events, patterns = string.match(version.live and version.text or '', FORM)
+  local counts = version.live or version.kept and has_listeners(version.text)
+  local _, events, patterns = string.match(counts and version.text or '', FORM)
   if events == '1' then wants_events, settings = true, string.gsub(settings, FORM, '%11%3') end
   for pattern in string.gmatch(patterns or '', ' [%w_.*-]+') do
     if not string.find(select(3, string.match(settings, FORM)) .. ' ', pattern .. ' ', 1, true) then

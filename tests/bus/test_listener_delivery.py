@@ -11,6 +11,7 @@ import pytest
 
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.listener_registry import (
+    RegisteredListener,
     get_listeners,
     group_version,
     register_listeners,
@@ -28,6 +29,13 @@ def register(bus: BusShard, worker: str, action: Any, *patterns: str) -> None:
     version = group_version(ConsumerGroup("g", patterns), [])
     if action != "renew" or bus.run(renew_listeners(0, worker, [version])):
         bus.run(register_listeners(0, worker, version, action))
+
+
+def renew_for(bus: BusShard, seconds: int, worker: str, *patterns: str) -> None:
+    """Let time pass, in which one worker renews its lease."""
+    for _ in range(seconds // 10):
+        bus.pass_time(10_000)
+        register(bus, worker, "renew", *patterns)
 
 
 def topics(bus: BusShard) -> set[str]:
@@ -52,11 +60,15 @@ def test_a_group_has_the_topics_of_its_live_members(bus: BusShard, seed: int) ->
             patterns = live.pop(worker := random.choice(list(live)))
             if random.random() < 0.5:
                 register(bus, worker, "leave", *patterns)
-        bus.pass_time(600_000 if step == 15 else 5000)  # once, Redis is away for long
+        bus.pass_time(3_600_000 if step == 15 else 5000)  # once, Redis is away for long
         for worker, patterns in live.items():
             register(bus, worker, "renew", *patterns)
             assert topics(bus) >= set().union(*live.values())
 
+    for _ in range(65):
+        bus.pass_time(10_000)
+        for worker, patterns in live.items():
+            register(bus, worker, "renew", *patterns)
     assert topics(bus) == set().union(*live.values())
 
 
@@ -71,15 +83,32 @@ def test_versions_that_join_at_once_all_count(bus: BusShard) -> None:
     assert bus.group_view("g") is not None
 
 
-def test_a_worker_replaces_versions_that_have_left(bus: BusShard) -> None:
-    """After a stop and a start, the old topics are gone at once."""
+def test_topics_outlive_a_stop_of_all_workers(bus: BusShard) -> None:
+    """The first worker that is back may not be the one that knows them."""
     register(bus, "old", "join", "a")
     register(bus, "old", "leave", "a")
     assert topics(bus) == {"a"}, "messages are kept while no worker runs"
 
     register(bus, "new", "join", "b")
 
+    renew_for(bus, 600, "new", "b")
+    assert topics(bus) == {"a", "b"}
+    renew_for(bus, 60, "new", "b")
     assert topics(bus) == {"b"}
+
+
+def test_a_worker_replaces_the_settings_of_versions_that_have_left(bus: BusShard) -> None:
+    """After a stop and a start, the new settings apply at once, and also after the next join."""
+    old = group_version(ConsumerGroup("g", ("t",), max_deliveries=20), [])
+    new = group_version(ConsumerGroup("g", ("t",), max_deliveries=2), [])
+    bus.run(register_listeners(0, "old", old, "join"))
+    bus.run(register_listeners(0, "old", old, "leave"))
+
+    for worker in ("first", "second"):
+        bus.run(register_listeners(0, worker, new, "join"))
+
+        assert (view := bus.group_view("g"))
+        assert view.group.max_deliveries == 2
 
 
 @pytest.mark.parametrize("junk", [b"", b"\xff", b"1 2\n[[1]]", b"\n[[1,2,3]]", b"\n7"])
@@ -152,9 +181,7 @@ def test_messages_of_a_version_that_is_gone_become_dead_letters(bus: BusShard) -
     register(bus, "new", "join", "a", "b")
     bus.publish("b", 1, 2, 3)
     bus.settle("p", *take(bus, old=1), delay_ms=60_000, reason="new old")
-    for _ in range(8):
-        bus.pass_time(5000)
-        register(bus, "old", "renew", "a")
+    renew_for(bus, 660, "old", "a")
 
     bus.cleanup()
 
@@ -162,27 +189,41 @@ def test_messages_of_a_version_that_is_gone_become_dead_letters(bus: BusShard) -
     assert not list(bus.keys_of_shard("bus:delivery-notes:*"))
 
 
-def test_a_version_has_time_to_restart(bus: BusShard) -> None:
-    """Its only worker shuts down: its topics stay, and its messages wait, but not for ever."""
+@pytest.mark.parametrize("end", ["shutdown", "crash"])
+def test_a_version_has_ten_minutes_to_restart(bus: BusShard, end: str) -> None:
+    """Its only worker ends: its topics stay, and its messages wait, but not for ever."""
     register(bus, "old", "join", "a")
     register(bus, "new", "join", "a", "b")
-    register(bus, "new", "leave", "a", "b")
+    if end == "shutdown":
+        register(bus, "new", "leave", "a", "b")
 
     seen = []
-    for _ in range(8):
-        bus.pass_time(5000)
-        register(bus, "old", "renew", "a")
+    for seconds in (600, 60):
+        renew_for(bus, seconds, "old", "a")
         seen.append((topics(bus), len(bus.run(get_listeners(0, "g", restarting=True)))))
 
-    assert seen[3] == ({"a", "b"}, 2)
-    assert seen[7] == ({"a"}, 1)
+    assert seen == [({"a", "b"}, 2), ({"a"}, 1)]
+
+
+@pytest.mark.parametrize("gone", ["a", "b"])
+def test_a_live_version_comes_before_one_that_may_be_restarting(bus: BusShard, gone: str) -> None:
+    """A message must not wait ten minutes if a live worker can take it."""
+    for route in "ab":
+        version = group_version(ConsumerGroup("g", ("t",)), [RegisteredListener(route, "", ["t"])])
+        bus.run(register_listeners(0, route, version, "join"))
+        if route == gone:
+            bus.run(register_listeners(0, route, version, "leave"))
+
+    _, (last,) = bus.run(get_listeners(0, "g", restarting=True))
+
+    assert last.route == gone
 
 
 def test_versions_still_count_after_an_outage(bus: BusShard) -> None:
     """The worker that is back first must not give up what only the other one knows."""
     register(bus, "old", "join", "a")
     register(bus, "new", "join", "a", "b")
-    bus.pass_time(600_000)
+    bus.pass_time(3_600_000)
     assert len(bus.run(get_listeners(0, "g"))) == 2
 
     register(bus, "old", "renew", "a")
@@ -190,9 +231,11 @@ def test_versions_still_count_after_an_outage(bus: BusShard) -> None:
     assert len(bus.run(get_listeners(0, "g"))) == 2
 
 
-def test_a_change_of_a_group_keeps_the_topics_of_live_members(bus: BusShard) -> None:
-    """A script that sets up groups may be older than the workers."""
+@pytest.mark.parametrize("silent_ms", [0, 600_000])
+def test_a_change_of_a_group_keeps_the_topics_of_its_members(bus: BusShard, silent_ms: int) -> None:
+    """A script that sets up groups may be older than the workers, and run while they restart."""
     register(bus, "w", "join", "a", "task.failed")
+    bus.pass_time(silent_ms)
 
     bus.new_group("g", "a", "b")
 

@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -206,6 +207,14 @@ class ChildMain:
         )
         await self._add_listeners(executor)
         self._add_consumers(agents, shared)
+        await self._add_rerouter()
+
+    async def _add_rerouter(self) -> None:
+        rerouter = self._executor.rerouter = Rerouter(self._engine, self._code_version)
+        if not self._settings.reload:  # code that was edited away does not come back
+            served = [name for name, _ in self._queues], self._describe_agents()
+            await rerouter.register(*served)
+            self._background.keep_running(partial(rerouter.renew, *served))
 
     async def _add_listeners(self, executor: MessageExecutorProtocol) -> None:
         self._messages = MessageConsumer(
@@ -223,7 +232,6 @@ class ChildMain:
     def _add_consumers(self, agents: list[Agent], shared: TaskConsumerContext) -> None:
         engine = shared.engine
         self._code_version = code_version(self._agents, (name for name, _ in self._queues))
-        self._executor.rerouter = Rerouter(engine, self._code_version)
         capabilities = [_capabilities(agent) for agent in agents]
         for shard in range(engine.shards):
             claim_filter = ClaimFilter(
@@ -235,8 +243,8 @@ class ChildMain:
         """Whether the handler of a claim runs here."""
         return self._executor.is_running(member)
 
-    def _ready_message(self) -> Message:
-        agents = [
+    def _describe_agents(self) -> list[dict[str, Any]]:
+        return [
             {
                 "name": agent.name,
                 "role": agent.role or "",
@@ -245,11 +253,13 @@ class ChildMain:
             }
             for agent in self._agents
         ]
+
+    def _ready_message(self) -> Message:
         profiles = [agent.metadata.to_json() for agent in self._agents]
         queues = [name for name, _ in self._queues]
         return {
             "event": "ready",
-            "agents": agents,
+            "agents": self._describe_agents(),
             "profiles": profiles,
             "queues": queues,
             "code_version": self._code_version,

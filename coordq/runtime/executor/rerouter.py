@@ -2,7 +2,8 @@
 
 Every worker registers a code version: a hash of what it serves and how it reads arguments. A task
 is offered to each live version in turn, at no cost in attempts, and its stored error lists those
-that could not read it. It becomes a dead letter when no other version is left.
+that could not read it. A version whose workers have stopped or crashed may be restarting, so
+the task waits ten minutes for it. It becomes a dead letter when no other version is left.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import json
 import logging
 import math
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -21,6 +22,7 @@ from coordq import clock
 from coordq.content_hash import short_hash
 from coordq.errors import CoordqError, InvalidArguments, UnrecognizedData
 from coordq.runtime.executor import outcomes
+from coordq.work.code_versions import RENEW_S, list_code_versions, register_code_version
 from coordq.work.explain_task import can_claim
 from coordq.work.finish import TaskOutcome
 from coordq.work.queries import get_task
@@ -50,13 +52,27 @@ class Rerouter:
         self._version = version
         self._lock = asyncio.Lock()
         self._workers: Sequence[WorkerView] = ()
+        self._recent: Sequence[WorkerView] = ()
         self._valid_until = -math.inf
 
+    async def register(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
+        """Tell other workers that this version exists, so that they wait for its restart."""
+        try:
+            await self._engine.run(register_code_version(self._version, queues, agents))
+        except CoordqError as failure:
+            _log.warning("cannot register the version of the code: %s", failure)
+
+    async def renew(self, queues: Sequence[str], agents: Sequence[Mapping[str, Any]]) -> None:
+        """Repeat `register`, for ever."""
+        while True:
+            await asyncio.sleep(RENEW_S)
+            await self.register(queues, agents)
+
     async def outcome(self, claim: Claim, error: InvalidArguments) -> TaskOutcome:
-        """A reroute, or a dead letter if no live worker has a version that is still untried."""
+        """A reroute, or a dead letter if no live or recent version is still untried."""
         try:
             task = (await self._engine.run(get_task(claim.id))).task
-            workers = await self._live_workers()
+            workers, recent = await self._live_and_recent()
         except UnrecognizedData:  # no version can read it
             return outcomes.invalid_arguments(claim, error)
         except CoordqError as failure:
@@ -65,7 +81,7 @@ class Rerouter:
         earlier = task.error or {}
         rounds = earlier.get("reroutes", 0)
         tried = sorted({*earlier.get("unreadable_by", ()), self._version})
-        untried = [one for one in _versions_for(task, workers) if one not in tried]
+        untried = _untried(task, workers, tried) or _untried(task, recent, tried)
         body: dict[str, Any] = outcomes.read_error(error_body(error, error.code))
         if not untried and not (rounds < len(DELAYS_S) and _any_loading(task, workers)):
             body["versions_tried"] = len(tried)  # without the list: a requeue tries all again
@@ -80,8 +96,11 @@ class Rerouter:
         delay_s = DELAYS_S[min(rounds, len(DELAYS_S) - 1)]
         return TaskOutcome("reroute", claim.id, claim.fence, _dump(body), delay_s * 1000)
 
-    async def _live_workers(self) -> Sequence[WorkerView]:
-        """The workers that take new tasks. Calls at the same time share one request."""
+    async def _live_and_recent(self) -> tuple[Sequence[WorkerView], Sequence[WorkerView]]:
+        """The workers that take new tasks, and the recent versions.
+
+        Calls at the same time share one request.
+        """
         asked = clock.monotonic()
         async with self._lock:
             if self._valid_until < asked:
@@ -90,13 +109,15 @@ class Rerouter:
                     await self._engine.run(get_namespace_stats(0, skip_unreadable=True))
                 ).workers
                 self._workers = [one for one in workers if one.info.get("state") != "draining"]
+                self._recent = await self._engine.run(list_code_versions())
                 self._valid_until = began + CACHE_S_PER_WORKER * len(workers)
-        return self._workers
+        return self._workers, self._recent
 
 
-def _versions_for(task: Task, workers: Iterable[WorkerView]) -> list[str]:
+def _untried(task: Task, workers: Iterable[WorkerView], tried: Sequence[str]) -> list[str]:
     found = (one.info.get("code_version") for one in workers if can_claim(one, task))
-    return sorted({version for version in found if isinstance(version, str) and version})
+    versions = {version for version in found if isinstance(version, str) and version}
+    return [one for one in sorted(versions) if one not in tried]
 
 
 def _any_loading(task: Task, workers: Iterable[WorkerView]) -> bool:

@@ -1,7 +1,7 @@
 """The consumer groups of a child's listeners, and the search for the listener of a message.
 
 A message that no listener of this child takes, or can read, may be meant for another version of
-the code. The listeners of all live versions are registered in Redis.
+the code. The listeners of all recent versions are registered in Redis.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ import pytest
 
 from coordq import Agent, Flow
 from coordq.client.client import Client, connect
+from coordq.engine import keys
 from coordq.errors import TaskFailed
 from coordq.runtime.executor.rerouter import code_version
 from tests.runtime.worker_process import WorkerProcess
@@ -105,6 +106,33 @@ def test_a_task_waits_for_a_busy_version(client: Client, tmp_path: Path) -> None
     gate.touch()
 
     assert [one.result(timeout=60) for one in handles] == [["new", 1]] * 2
+
+
+def test_a_task_waits_for_a_version_that_restarts(
+    redis_url: str, namespace: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """Its only worker is away during a deploy. Once its time is over, nothing waits for it."""
+
+    def worker(name: str) -> WorkerProcess:
+        folder = tmp_path_factory.mktemp(name)
+        (folder / "tester.py").write_text(CODE.format(name=name, parameters=PARAMETERS[name]))
+        return WorkerProcess(folder, redis_url, namespace, processes=1, concurrency=1)
+
+    with connect(redis_url, namespace=namespace) as client, worker("old"):
+        with worker("new") as new:
+            new.stop()
+        handle = client.tasks.enqueue("ship", NEW_CALL)
+        wait_until(lambda: "another version" in client.tasks.why(handle.id), what="the reroute")
+        with worker("new") as new:
+            assert handle.result(timeout=60) == ["new", 1]
+            new.stop()
+
+        key = keys.code_versions(keys.root(namespace, 0))
+        assert client.engine.execute(0, "TTL", key) > 600
+        for version in client.engine.execute(0, "ZRANGE", key, 0, -1):
+            client.engine.execute(0, "ZADD", key, 1, version)
+        with pytest.raises(TaskFailed, match="invalid-arguments"):
+            client.tasks.enqueue("ship", NEW_CALL).result(timeout=60)
 
 
 def test_another_order_in_a_tuple_is_another_version() -> None:

@@ -9,6 +9,7 @@ from coordq.engine.call import Call
 from coordq.work import (
     cancel,
     claim,
+    code_versions,
     dead_letters,
     external_claim,
     finish,
@@ -174,6 +175,27 @@ def heartbeat(shard: ShardClient) -> tuple[Call[Any], Check]:
     return work_heartbeat.heartbeat(
         0, work_heartbeat.HeartbeatRequest("w1", (held.key,), b"{}")
     ), check
+
+
+@case
+def register_code_version(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """The version is listed once."""
+
+    def check(_: int) -> None:
+        assert len(shard.run(code_versions.list_code_versions())) == 1
+
+    return code_versions.register_code_version("ab", ["default"], []), check
+
+
+@case
+def list_code_versions(shard: ShardClient) -> tuple[Call[Any], Check]:
+    """It only reads."""
+    shard.run(code_versions.register_code_version("ab", ["default"], []))
+
+    def check(versions: Any) -> None:
+        assert [one.info["code_version"] for one in versions] == ["ab"]
+
+    return code_versions.list_code_versions(), check
 
 
 @case
