@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from coordq.fleet.topology.graph import articulation_points, distances_from, make_graph
 from coordq.fleet.topology.topology import Topology
-from coordq.fleet.topology.validate import count_links, to_graph
+from coordq.fleet.topology.validate import count_links
 from coordq.json_fields import JSONFields
 
 MEASURED_MAX: Final = 3_000_000
@@ -43,9 +44,9 @@ def _distances(topology: Topology, links: int) -> tuple[int | None, tuple[str, .
         return min(1, amount - 1), ()
     if topology.kind == "ring":
         return amount // 2, ()
-    import networkx as nx
-
-    graph = to_graph(topology).to_undirected()
-    longest = nx.diameter(graph) if amount * links <= MEASURED_MAX else None
-    weak = set(nx.articulation_points(graph))
+    graph = make_graph(topology.members, topology.all_links(), one_way=False)
+    longest = None
+    if amount * links <= MEASURED_MAX:
+        longest = max(max(distances_from(graph, one).values()) for one in graph)
+    weak = articulation_points(graph)
     return longest, tuple(one for one in topology.members if one in weak)

@@ -1,23 +1,20 @@
 """Validates topologies: members, links, cycles and disconnected parts.
 
-All problems are found at once, and each names its agents. networkx is imported here, and only for
-kinds that can be wrong: a mesh, star or ring is right by construction.
+All problems are found at once, and each names its agents. The links of a mesh, star or ring are not
+checked: they are right by construction.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from coordq.errors import InvalidTopology
+from coordq.fleet.topology.graph import connected_components, find_cycle, make_graph
 from coordq.fleet.topology.topology import MEMBERS_MAX, Topology
 from coordq.json_fields import JSONFields
 from coordq.wording import join_names
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 NAMED_MAX = 10
 """Agents that a message lists; the error has all of them."""
@@ -127,36 +124,26 @@ def _loops(topology: Topology) -> Iterator[Problem]:
 # -- the graph -------------------------------------------------------------------------------------
 
 
-def to_graph(topology: Topology) -> nx.Graph[str] | nx.DiGraph[str]:
-    """The links as a networkx graph; directed if they are one-way."""
-    import networkx as nx
-
-    graph: nx.Graph[str] = nx.DiGraph() if topology.one_way else nx.Graph()
-    graph.add_nodes_from(topology.members)
-    graph.add_edges_from(topology.all_links())
-    return graph
-
-
 def _graph_problems(topology: Topology) -> Iterator[Problem]:
     if topology.kind not in {"tree", "groups", "graph"}:
         return
-    import networkx as nx
-
-    graph = to_graph(topology)
+    graph = make_graph(topology.members, topology.all_links(), one_way=False)
     if topology.kind == "tree":
         yield from _roots(topology)
     yield from _reports(topology)
-    orphans = list(nx.isolates(graph)) if len(graph) > 1 else []
+    orphans = [one for one in graph if not graph[one]] if len(graph) > 1 else []
     if orphans:
         yield _problem("orphan", "Agents without a link: {}.", orphans)
-    parts = sorted(nx.connected_components(graph.to_undirected(as_view=True)), key=len)
+    parts = sorted(connected_components(graph), key=len)
     apart = [part for part in parts[:-1] if len(part) > 1]
     if apart:
         cut_off = sorted(apart[0])
         words = f"The graph has {len(parts)} disconnected parts; one is: {{}}."
         yield _problem("disconnected", words, cut_off)
     if topology.acyclic:
-        yield from _cycle(graph, "The links have a cycle: {}.")
+        yield from _cycle(
+            topology.all_links(), "The links have a cycle: {}.", one_way=topology.one_way
+        )
 
 
 def _roots(topology: Topology) -> Iterator[Problem]:
@@ -170,10 +157,7 @@ def _roots(topology: Topology) -> Iterator[Problem]:
 
 def _reports(topology: Topology) -> Iterator[Problem]:
     """Reporting lines have no cycle, and an agent may send to the one it reports to."""
-    import networkx as nx
-
-    above: nx.DiGraph[str] = nx.DiGraph(list(topology.reports))
-    yield from _cycle(above, "The reporting lines have a cycle: {}.")
+    yield from _cycle(topology.reports, "The reporting lines have a cycle: {}.", one_way=True)
     if topology.kind != "graph":
         return
     links = set(topology.links) | {(b, a) for a, b in topology.links if not topology.one_way}
@@ -183,14 +167,10 @@ def _reports(topology: Topology) -> Iterator[Problem]:
         yield _problem("unlinked-report", words, silent)
 
 
-def _cycle(graph: nx.Graph[str] | nx.DiGraph[str], words: str) -> Iterator[Problem]:
-    import networkx as nx
-
-    try:
-        edges = nx.find_cycle(graph)
-    except nx.NetworkXNoCycle:
+def _cycle(links: Iterable[tuple[str, str]], words: str, *, one_way: bool) -> Iterator[Problem]:
+    path = find_cycle(make_graph((), links, one_way=one_way), one_way=one_way)
+    if not path:
         return
-    path = [edge[0] for edge in edges]
     cycle_text = " - ".join(
         [*path[:NAMED_MAX], "..."] if len(path) > NAMED_MAX else [*path, path[0]]
     )

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -112,22 +110,3 @@ def test_the_async_client_has_the_same_methods(redis_url: str, namespace: str) -
             assert await topology.available_agents() == []
 
     asyncio.run(main())
-
-
-def test_networkx_is_imported_only_when_validation_needs_it() -> None:
-    """The import is slow, and a mesh or a star does not need it."""
-    program = """
-import sys, coordq
-with coordq.connect("fake://") as client:
-    client.topology.set("mesh", ["a", "b", "c"])
-    client.topology.set("star", ["a", "b", "c"])
-    assert not client.topology.view(max_age=0).can_send("b", "c")
-    print("networkx" in sys.modules)
-    client.topology.set("tree", ["a", "b", "c"])
-    print("networkx" in sys.modules)
-"""
-    process = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60
-    )
-
-    assert process.stdout.split() == ["False", "True"]

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from coordq.errors import InvalidInput, InvalidName, InvalidTopology
 from coordq.fleet.topology.factory import make_topology
+from coordq.fleet.topology.graph import articulation_points, find_cycle, make_graph
 from coordq.fleet.topology.metrics import measure
 from coordq.fleet.topology.topology import Pair, Topology, read_topology
 from coordq.fleet.topology.validate import check_topology, count_links, find_problems
@@ -154,7 +155,7 @@ PAIRS = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES))
 def test_validation_agrees_with_transitive_closure(
     *, links: list[Pair], one_way: bool, acyclic: bool, degree_max: int
 ) -> None:
-    """That is simple code, which does not use networkx."""
+    """That is simple code, which shares nothing with the validation."""
     topology = make_topology(
         "graph", NODES, links=links, one_way=one_way, acyclic=acyclic, degree_max=degree_max
     )
@@ -199,6 +200,27 @@ def test_valid_trees_are_arborescences(reports: dict[str, str]) -> None:
     assert (
         find_problems(make_topology("tree", NODES, reports=reports)) == ()
     ) == nx.is_arborescence(drawn)
+
+
+@given(links=st.lists(PAIRS, max_size=12), one_way=st.booleans())
+def test_a_reported_cycle_follows_the_links(*, links: list[Pair], one_way: bool) -> None:
+    """Users remove one of its links, so each of them must exist."""
+    linked = make_graph(NODES, links, one_way=one_way)
+
+    path = find_cycle(linked, one_way=one_way)
+
+    assert all(node in linked[path[at - 1]] for at, node in enumerate(path))
+
+
+@given(st.integers(1, 12), st.integers(0, 10_000))
+def test_articulation_points_agree_with_networkx(size: int, seed: int) -> None:
+    """Graphs with cycles have cases that trees and stars lack."""
+    drawn = nx.relabel_nodes(nx.gnp_random_graph(size, 0.3, seed=seed), str)
+    drawn = drawn.subgraph(max(nx.connected_components(drawn), key=len))
+
+    found = articulation_points(make_graph(drawn, drawn.edges, one_way=False))
+
+    assert found == set(nx.articulation_points(drawn))
 
 
 def closure(pairs: set[Pair]) -> set[Pair]:
