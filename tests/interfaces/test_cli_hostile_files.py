@@ -81,14 +81,13 @@ def test_deep_payloads_are_refused(shell: Shell, tmp_path: Path, command: str) -
     assert "JSON" in error_of(shell, command, tmp_path / "a")
 
 
-def test_parameters_and_includes_cannot_multiply_a_flow(shell: Shell, tmp_path: Path) -> None:
-    """They repeat text as aliases do. Each file alone is within the limit."""
-    inner = {"name": "b", "tasks": {"t": {"args": {"text": "${x}" * 900}}}}
-    tasks = {f"t{n}": {"flow": "b.json", "set": {"x": "x" * 1000}} for n in range(30)}
-    (tmp_path / "b.json").write_text(json.dumps(inner))
-    (tmp_path / "a.json").write_text(json.dumps({"name": "a", "tasks": tasks}))
+def test_parameters_cannot_multiply_a_flow(shell: Shell, tmp_path: Path) -> None:
+    """They repeat text as aliases do. The file alone is within the limit."""
+    tasks = {"t": {"args": {"text": "${x}" * 27_000}}}
+    flow = {"name": "a", "parameters": {"x": "x" * 1000}, "tasks": tasks}
+    (tmp_path / "a.json").write_text(json.dumps(flow))
 
-    assert "parameters and included files" in error_of(shell, "flow run {}", tmp_path / "a.json")
+    assert "with its parameters" in error_of(shell, "flow run {}", tmp_path / "a.json")
 
 
 def test_an_input_of_many_dots_is_refused(shell: Shell, tmp_path: Path) -> None:

@@ -392,7 +392,7 @@ BAD_INPUTS: list[tuple[str, str, Callable[[Any], object]]] = [
     ("invalid-option", "again=", starts({"again": "yes"}, task="t")),
     ("invalid-flow", "is not a flow", starts({"flow": 3})),
     ("invalid-option", "give role to the Flow", starts({"flow": Flow("f")}, role="coder")),
-    ("invalid-flow", "only a file", starts(flow={"name": "f", "tasks": {"a": {"flow": "x.yaml"}}})),
+    ("invalid-flow", "tasks.a", starts(flow={"name": "f", "tasks": {"a": {"flow": "x.yaml"}}})),
     ("invalid-flow", "at least one task", starts(flow="name: f")),
     ("invalid-plan-edit", "needs=", lambda plan: plan.set_milestone("m", needs=[])),
     ("invalid-plan-edit", "needs=", lambda plan: plan.set_milestone("m", needs="a")),

@@ -20,14 +20,10 @@ _TEXT_OPTIONS: Final = ("queue", "role", "capabilities", "headers", "limits", "t
 
 
 class FieldReader:
-    """Reads the values of one file. All errors name the file and the place in it.
+    """Reads the values of one file. All errors name the file and the place in it."""
 
-    prefix: the place of an inline flow, which comes before all places in it.
-    """
-
-    def __init__(self, path: Path, prefix: str = "") -> None:
+    def __init__(self, path: Path) -> None:
         self.path = path
-        self.prefix = prefix
 
     def check_choice(self, place: str, value: Any, choices: Iterable[str]) -> None:
         """Refuse `value` unless it is one of `choices`, or None."""
@@ -88,15 +84,10 @@ class FieldReader:
         except CoordqError as error:
             if "file" in error.facts:
                 raise
-            where = ": ".join(filter(None, (str(self.path), self.full_place(place))))
+            where = ": ".join(filter(None, (str(self.path), place)))
             facts = {**error.facts, "file": str(self.path)}
             raise type(error)(f"{where}: {error.message}", **facts) from error
 
     def refuse(self, place: str, why: str) -> NoReturn:
         """Raise InvalidFlow about a place in the file."""
-        full = self.full_place(place)
-        refuse_file(self.path, f"{full}: {why}" if full else why, place=full)
-
-    def full_place(self, place: str) -> str:
-        """The place in the whole file."""
-        return ".".join(filter(None, (self.prefix, place)))
+        refuse_file(self.path, f"{place}: {why}" if place else why, place=place)

@@ -16,7 +16,6 @@
         timeout: 5m
         fallback: [{task: quick_audit, inputs: {report: summarize, why: $error}}]
       ship: {approval: "Ship it?", after: deep_audit}
-      publish: {flow: site/publish.yaml, set: {where: "${repository}"}, after: ship}
     returns: summarize
     on_failure: {task: page}
 
@@ -28,11 +27,6 @@ inputs with ? or ! in quotes inside braces; YAML requires it.
 
 `verdict: {synthesize: [ada, bob]}`, or `{synthesize: {of: ask, same: casefold}}`, compares the
 answers of several tasks.
-
-`flow` includes another file (`includes.py` says which), or an inline flow: `{flow: {tasks: {...},
-returns: ...}}`. Its tasks are named `publish.<key>` here. As an input, `publish` is the result that
-it `returns`; `after: publish` waits for all of it. The options of this file apply to inline flows,
-not to other files. The ttl and labels of an included flow have no effect.
 """
 
 from __future__ import annotations
@@ -46,8 +40,7 @@ from coordq.file_reader import as_text, as_value
 from coordq.suggestions import did_you_mean
 from coordq.work.ambiguous_values import from_yaml
 from coordq.work.flow.file.fields import FieldReader
-from coordq.work.flow.file.includes import IncludedFlow, IncludeScope
-from coordq.work.flow.file.text import SizeBudget, fill_parameters, read_data, read_text
+from coordq.work.flow.file.text import check_size, fill_parameters, read_data, read_text
 from coordq.work.flow.file.text import refuse as refuse_file
 from coordq.work.flow.flow import Flow
 from coordq.work.flow.flow_base import EDGE_OPTIONS, as_list
@@ -60,9 +53,8 @@ _FLOW_KEYS: Final = (
     "name", "description", "labels", "ttl", "options", "parameters", "tasks", "returns",
     "on_success", "on_failure", "milestones",
 )  # fmt: skip
-_KINDS: Final = ("approval", "signal", "timer", "map", "synthesize", "flow")
-_TASK_KEYS: Final = ("task", "args", "inputs", "fallback", "set", *_KINDS, *EDGE_OPTIONS, *NAMES)
-_INCLUDE_KEYS: Final = ("flow", "set", "after")
+_KINDS: Final = ("approval", "signal", "timer", "map", "synthesize")
+_TASK_KEYS: Final = ("task", "args", "inputs", "fallback", *_KINDS, *EDGE_OPTIONS, *NAMES)
 _FALLBACK_KEYS: Final = ("task", "args", "inputs", "key", *NAMES)
 """Also those of callbacks."""
 _LINK_KEYS: Final = ("task", "on", "if_failed", "when")
@@ -81,10 +73,7 @@ def read_file(path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
 
 def parse_file(text: str, path: Path, parameters: Mapping[str, str] | None = None) -> Flow:
     """Parse the text of the flow file at `path`, as `read_file` does."""
-    scope = IncludeScope.of(path)
-    return _FlowFileParser(path, scope).parse(
-        _load(text, path, parameters or {}, budget=scope.budget)
-    )
+    return _FlowFileParser(path, {}).parse(_load(text, path, parameters or {}))
 
 
 def parse_standalone(
@@ -92,30 +81,20 @@ def parse_standalone(
 ) -> Flow:
     """Build a flow from the text or the data of a flow file. Raises InvalidInput.
 
-    Others may have written it, so it can include no files.
     source: its name in errors. options: for its steps, unless it has its own.
     """
-    path, scope = Path(source), IncludeScope(None, (), [], SizeBudget(), options or {})
-    data = _load(content, path, {}, budget=scope.budget) if isinstance(content, str) else content
-    return _FlowFileParser(path, scope).parse(data)
+    path = Path(source)
+    data = _load(content, path, {}) if isinstance(content, str) else content
+    return _FlowFileParser(path, options or {}).parse(data)
 
 
-def _load(
-    text: str,
-    path: Path,
-    parameters: Mapping[str, str],
-    *,
-    budget: SizeBudget,
-    hint: Callable[[str], str] = "--set {}=...".format,
-) -> dict[str, Any]:
-    budget.spend(len(text), path)
+def _load(text: str, path: Path, parameters: Mapping[str, str]) -> dict[str, Any]:
+    check_size(len(text), path)
     data = read_data(text, path)
     defaults = data.pop("parameters", {})
     if not isinstance(defaults, dict) or not all(isinstance(v, str) for v in defaults.values()):
         refuse_file(path, 'parameters: write names with texts, such as {depth: "2"}')
-    filled: dict[str, Any] = fill_parameters(
-        data, {**defaults, **parameters}, path, budget=budget, hint=hint
-    )
+    filled: dict[str, Any] = fill_parameters(data, {**defaults, **parameters}, path, size=len(text))
     return filled
 
 
@@ -129,18 +108,13 @@ def _arguments(data: Any) -> Any:
 
 
 class _FlowFileParser(FieldReader):
-    """Builds the flow of one file, or an inline flow of it."""
+    """Builds the flow of one file. default_options: for its steps, unless it has its own."""
 
-    def __init__(self, path: Path, scope: IncludeScope, prefix: str = "") -> None:
-        super().__init__(path, prefix)
-        self.scope = scope
+    def __init__(self, path: Path, default_options: Mapping[str, Any]) -> None:
+        super().__init__(path)
+        self.default_options = default_options
         self.tasks: dict[str, dict[str, Any]] = {}
-        self.included: dict[str, IncludedFlow] = {}
-        self.included_tasks: dict[str, str] = {}
-        """Keys of the tasks of included flows, each with the key of its flow."""
         self.steps: dict[str, Step | StepGroup] = {}
-        self.last_steps: dict[str, StepGroup] = {}
-        """The last steps of each included flow."""
 
     def parse(self, data: dict[str, Any]) -> Flow:
         self.check_keys("", data, _FLOW_KEYS)
@@ -150,7 +124,6 @@ class _FlowFileParser(FieldReader):
         if not isinstance(tasks, dict) or not tasks:
             self.refuse("tasks", "write at least one task, by its key")
         self.tasks = {key: self._task(key, value) for key, value in tasks.items()}
-        self._read_included(data)
         with self.errors_at(""):
             flow = self._empty_flow(data)
         parents = {key: self._parents(key, task) for key, task in self.tasks.items()}
@@ -170,7 +143,7 @@ class _FlowFileParser(FieldReader):
             description=data.get("description", ""),
             labels=self.mapping("labels", data.get("labels", {})),
             **ttl,
-            **{**self.scope.options, **options},
+            **{**self.default_options, **options},
         )
 
     def _add_rest(self, flow: Flow, data: dict[str, Any]) -> None:
@@ -186,53 +159,6 @@ class _FlowFileParser(FieldReader):
             with self.errors_at("returns"):
                 flow.returns(returned)
 
-    # -- included flows ------------------------------------------------------------------------
-
-    def _read_included(self, data: dict[str, Any]) -> None:
-        for key, task in self.tasks.items():
-            if "flow" in task:
-                self.check_keys(f"tasks.{key}", task, _INCLUDE_KEYS)
-                self.included[key] = self._included_flow(key, task, data.get("options", {}))
-                self.included_tasks |= dict.fromkeys(self.included[key].keys(key), key)
-
-    def _included_flow(self, key: str, task: dict[str, Any], options: Any) -> IncludedFlow:
-        place, value = f"tasks.{key}.flow", task["flow"]
-        if isinstance(value, dict):
-            return self._inline_flow(key, place, value, options)
-        if not isinstance(value, str) or not value:
-            self.refuse(place, "write the path of a flow file, or a flow with its tasks")
-        parameters = self.mapping(f"tasks.{key}.set", task.get("set", {}))
-        if not all(isinstance(one, str) for one in parameters.values()):
-            self.refuse(f"tasks.{key}.set", 'write names with texts, such as {depth: "2"}')
-        path, scope = self.scope.include(self, place, value)
-        data = _load(
-            read_text(path),
-            path,
-            parameters,
-            budget=scope.budget,
-            hint=lambda name: f"`set: {{{name}: ...}}` in {self.path.name}",
-        )
-        parser = _FlowFileParser(path, scope)
-        return IncludedFlow(parser.parse(data), parser.steps)
-
-    def _inline_flow(
-        self, key: str, place: str, value: dict[str, Any], options: Any
-    ) -> IncludedFlow:
-        if "parameters" in value:
-            self.refuse(f"{place}.parameters", "write them at the top of the file")
-        parser = _FlowFileParser(self.path, self.scope, self.full_place(place))
-        shared = self.mapping("options", options)
-        own = parser.mapping("options", value.get("options", {}))
-        data = {"name": key, **value, "options": {**shared, **own}}
-        return IncludedFlow(parser.parse(data), parser.steps)
-
-    def _add_included(self, flow: Flow, key: str, task: Mapping[str, Any]) -> Step | StepGroup:
-        included = self.included[key]
-        after = [self._link(f"tasks.{key}", one) for one in as_list(task.get("after", ()))]
-        self.steps |= included.add_to(flow, key, after)
-        self.last_steps[key] = included.last_steps(flow, key)
-        return included.returned_step(flow, key) or self.last_steps[key]
-
     # -- tasks ---------------------------------------------------------------------------------
 
     def _task(self, key: str, value: Any) -> dict[str, Any]:
@@ -242,8 +168,6 @@ class _FlowFileParser(FieldReader):
         kinds = [kind for kind in _KINDS if kind in task]
         if len(kinds) > 1:
             self.refuse(place, f"it cannot be {' and '.join(kinds)} at once")
-        if "set" in task and not isinstance(task.get("flow"), str):
-            self.refuse(f"{place}.set", "it is for a flow of another file: write flow: <its path>")
         return task
 
     def _parents(self, key: str, task: Mapping[str, Any]) -> list[str]:
@@ -253,7 +177,7 @@ class _FlowFileParser(FieldReader):
         found += [self._key(place, task["of"])] if "of" in task else []
         found += self._input_keys(place, task.get("inputs", {}))
         for one in as_list(task.get("fallback", ())):
-            if isinstance(one, str) and self._is_task(one):
+            if isinstance(one, str) and one in self.tasks:
                 found.append(one)
             elif isinstance(one, dict):
                 found += self._input_keys(place, one.get("inputs", {}))
@@ -261,11 +185,9 @@ class _FlowFileParser(FieldReader):
         over = task["map"].get("over") if isinstance(task.get("map"), dict) else None
         if isinstance(over, str):
             found.append(self._split_input(f"{place}.map.over", over)[0])
-        return [self.included_tasks.get(one, one) for one in found]
+        return found
 
     def _add_task(self, flow: Flow, key: str, task: dict[str, Any]) -> Step | StepGroup:
-        if "flow" in task:
-            return self._add_included(flow, key, task)
         place = f"tasks.{key}"
         edges: dict[str, Any] = {
             name: task[name] if name in {"after", "of"} else as_value(task[name])
@@ -326,8 +248,6 @@ class _FlowFileParser(FieldReader):
         if not isinstance(value, str):
             task, args, options = self._named_task(f"{place}.fallback", value)
             return task, args if "args" in value or "inputs" in value else None, options
-        if value in self.included or value in self.included_tasks:
-            self.refuse(f"{place}.fallback", f"{value} is, or is in, a flow: name a task")
         return self.steps.get(value, value)
 
     def _add_callback(self, add: Callable[..., Step], place: str, value: Any) -> None:
@@ -388,9 +308,6 @@ class _FlowFileParser(FieldReader):
     def _single_input(self, place: str, text: str) -> Step | StepGroup | StepResult:
         key, mark, path = self._split_input(place, text)
         step = self.steps[key]
-        if step is self.last_steps.get(key):
-            what = f"a task of it, such as {key}.{next(iter(self.included[key].steps))}"
-            self.refuse(place, f"flow {key} returns nothing: write `returns:` there, or {what}")
         if isinstance(step, StepGroup):
             if mark == "=" and not path:
                 return step.settled
@@ -412,9 +329,9 @@ class _FlowFileParser(FieldReader):
             key = ".".join(words[:length])
             inner_mark = key[-1] if key.endswith(_MARKS) else ""
             key = key.removesuffix(inner_mark)
-            if self._is_task(key):
+            if key in self.tasks:
                 return key, mark or inner_mark, tuple(words[length:])
-        return self._refuse_key(place, text if words[0] in self.included else words[0])
+        return self._refuse_key(place, words[0])
 
     def _input_keys(self, place: str, inputs: Any) -> list[str]:
         return [
@@ -425,17 +342,14 @@ class _FlowFileParser(FieldReader):
             if one != _ERROR_INPUT
         ]
 
-    def _is_task(self, key: str) -> bool:
-        return key in self.tasks or key in self.included_tasks
-
     def _key(self, place: str, key: Any) -> str:
         """Return `key` if a task has it."""
-        if not isinstance(key, str) or not self._is_task(key):
+        if not isinstance(key, str) or key not in self.tasks:
             self._refuse_key(place, key)
         return key
 
     def _refuse_key(self, place: str, key: Any) -> NoReturn:
-        hint = did_you_mean(key, [*self.tasks, *self.included_tasks])
+        hint = did_you_mean(key, list(self.tasks))
         self.refuse(place, f"there is no task {key!r}{hint}")
 
     def _link_key(self, place: str, value: Any) -> str:
@@ -445,7 +359,7 @@ class _FlowFileParser(FieldReader):
     def _link(self, place: str, value: Any) -> Any:
         """A parent in `after`, perhaps with conditions of its own."""
         key = self._link_key(place, value)
-        step: Step | StepGroup = self.last_steps.get(key) or self.steps[key]
+        step = self.steps[key]
         if not isinstance(value, dict):
             return step
         place = f"{place}.after"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -27,21 +27,14 @@ def read_text(path: Path) -> str:
         refuse(path, str(error))
 
 
-class SizeBudget:
-    """Limits the characters of all files of one flow, with their parameters filled in."""
-
-    def __init__(self) -> None:
-        self._left = file_reader.SIZE_MAX
-
-    def spend(self, characters: int, path: Path) -> None:
-        """Count characters of the file at `path`. Raises InvalidFlow above the limit."""
-        self._left -= characters
-        if self._left < 0:
-            refuse(
-                path,
-                "with its parameters and included files, the flow has more than "
-                f"{file_reader.SIZE_MAX:,} characters: build it in Python",
-            )
+def check_size(characters: int, path: Path) -> None:
+    """Raise InvalidFlow if a flow has too many characters."""
+    if characters > file_reader.SIZE_MAX:
+        refuse(
+            path,
+            f"with its parameters, the flow has more than {file_reader.SIZE_MAX:,} characters: "
+            "build it in Python",
+        )
 
 
 def read_data(text: str, path: Path) -> dict[str, Any]:
@@ -55,31 +48,25 @@ def read_data(text: str, path: Path) -> dict[str, Any]:
     return data
 
 
-def fill_parameters(
-    data: Any,
-    parameters: Mapping[str, str],
-    path: Path,
-    *,
-    budget: SizeBudget,
-    hint: Callable[[str], str],
-) -> Any:
+def fill_parameters(data: Any, parameters: Mapping[str, str], path: Path, *, size: int) -> Any:
     """`data` with the values of parameters in place of each `${name}` in its texts, not in keys.
 
-    hint: how to set a parameter, for error messages. Raises InvalidFlow for a parameter
+    size: of the file, in characters. Raises InvalidFlow for a parameter
     without a value, and for one that the file does not use.
     """
     used = Counter(_variables(data))
-    budget.spend(sum(len(parameters.get(name, "")) * uses for name, uses in used.items()), path)
+    added = sum(len(parameters.get(name, "")) * uses for name, uses in used.items())
+    check_size(size + added, path)
     try:
         filled = _fill(data, parameters)
     except KeyError as error:
         name = error.args[0]
-        refuse(path, f"${{{name}}} has no value: add {hint(name)}", parameter=name)
+        refuse(path, f"${{{name}}} has no value: add --set {name}=...", parameter=name)
     except ValueError as error:
         refuse(path, str(error))
     for name in parameters:
         if name not in used:
-            refuse(path, f"it does not use ${{{name}}}: leave out {hint(name)}")
+            refuse(path, f"it does not use ${{{name}}}: leave out --set {name}=...")
     return filled
 
 
