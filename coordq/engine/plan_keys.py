@@ -3,11 +3,6 @@
 from __future__ import annotations
 
 
-def plans(root: str) -> str:
-    """The names of the shard's plans: ZSET, in the order of the alphabet."""
-    return f"{root}plans"
-
-
 def plan(root: str, name: str) -> str:
     """A plan's record: HASH, see lua/lib/plan.lua."""
     return f"{root}plan:{name}"
@@ -26,21 +21,6 @@ def plan_snapshot(root: str, snapshot_id: str) -> str:
 def plan_conflicts(root: str, name: str) -> str:
     """A plan's newest conflicts: LIST of JSON, capped."""
     return f"{root}plan-conflicts:{name}"
-
-
-def plan_conflict_ids(root: str, name: str) -> str:
-    """The conflicts that were reported since the last trim: SET, capped."""
-    return f"{root}plan-conflict-ids:{name}"
-
-
-def plan_old_conflict_ids(root: str, name: str) -> str:
-    """The conflicts that were reported in the generation before: SET."""
-    return f"{root}plan-old-conflict-ids:{name}"
-
-
-def plan_deleted(root: str, plan_id: str) -> str:
-    """Marks a plan as deleted, so that no replica restores it: STRING, expires."""
-    return f"{root}plan-deleted:{plan_id}"
 
 
 def plan_runs(root: str, name: str) -> str:

@@ -20,7 +20,7 @@ def write_as_stale_leader(url: str, namespace: str) -> str:
         with open_engine(
             url, namespace=namespace, redis_timeout_s=5.0, name="stale-leader"
         ) as engine:
-            epoch = int(engine.execute(0, "GET", keys.epoch(keys.root(namespace, 0))) or 0)
+            epoch = int(engine.execute(0, "GET", f"{keys.root(namespace, 0)}epoch") or 0)
             if not epoch:
                 return "no leader was ever known"
             engine.run(

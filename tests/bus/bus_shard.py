@@ -22,6 +22,7 @@ from coordq.bus.receive import ReceivedEntry, ReceiveResult, ack_and_receive, se
 from coordq.engine import bus_keys, keys
 from coordq.engine.call import Argument, Call
 from coordq.engine.sync_engine import Engine
+from tests.lua_keys import lua_key
 
 ENTRY_BYTES = 100
 _nonces = count(1)
@@ -214,22 +215,29 @@ class BusShard:
         return [name.removeprefix(self.root + head) for name in self.keys_of_shard(f"{head}*")]
 
     def _audit_channel(self, name: str, held: dict[str, set[str]]) -> None:
-        on = self.execute("HGETALL", bus_keys.channel_groups(self.root, name))
+        on = self.execute("HGETALL", lua_key(self.root, "bus:channel-groups:<channel>", name))
         bound = [group.decode() for group in on[::2]]
         size = 0
         for lane in "cnl":
             place = lane + name
             if self.execute("EXISTS", bus_keys.stream(self.root, place)):
                 size += self._audit_place(place, bound, held)
-        assert int(self.execute("HGET", bus_keys.channel(self.root, name), "b") or 0) == size, name
+        assert (
+            int(self.execute("HGET", lua_key(self.root, "bus:ch:<channel>", name), "b") or 0)
+            == size
+        ), name
 
     def _audit_session(self, session_id: str, held: dict[str, set[str]]) -> None:
         """Assert that turns have no gaps, and that unread turns will be delivered."""
         place = f"n~{session_id}"
         turns = self.execute("XRANGE", bus_keys.stream(self.root, place), "-", "+")
-        last = int(self.execute("HGET", bus_keys.session(self.root, session_id), "turn"))
+        last = int(
+            self.execute("HGET", lua_key(self.root, "bus:session:<session_id>", session_id), "turn")
+        )
         assert [entry for entry, _ in turns] == [b"%d-0" % n for n in range(1, last + 1)]
-        on = self.execute("HGETALL", bus_keys.channel_groups(self.root, f"~{session_id}"))
+        on = self.execute(
+            "HGETALL", lua_key(self.root, "bus:channel-groups:<channel>", f"~{session_id}")
+        )
         for group in (name.decode() for name in on[::2]):
             pending, unread = self.pending(place, group), self.unread(place, group)
             assert len(pending) <= 1, "one turn at a time"
@@ -254,7 +262,9 @@ class BusShard:
         assert {entry.decode() for entry, _ in entries} == set(unsettled), place
         for entry, amount in unsettled.items():
             left = self.execute(
-                "HGET", bus_keys.pending_acks(self.root, place[1:]), place[0] + entry
+                "HGET",
+                lua_key(self.root, "bus:pending-acks:<channel>", place[1:]),
+                place[0] + entry,
             )
             assert int(left or 1) == amount, (place, entry)
         return sum(ENTRY_BYTES + _size(fields) for _, fields in entries)

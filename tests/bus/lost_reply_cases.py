@@ -17,6 +17,7 @@ from coordq.bus.reply import reply
 from coordq.engine import bus_keys
 from coordq.engine.call import Call
 from tests.bus.bus_shard import BusShard, group_of, nonce
+from tests.lua_keys import lua_key
 
 Check = Callable[[Any], None]
 Case = Callable[[BusShard], tuple[Call[Any], Check]]
@@ -183,7 +184,7 @@ def subscribe(bus: BusShard) -> tuple[Call[Any], Check]:
 
     def check(done: Any) -> None:
         assert done is True
-        assert int(bus.execute("GET", bus_keys.version(bus.root))) == 1
+        assert int(bus.execute("GET", lua_key(bus.root, "bus:version"))) == 1
 
     return groups.subscribe(0, group_of("g", "t.*"), only_new=True), check
 

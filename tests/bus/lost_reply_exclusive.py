@@ -10,10 +10,10 @@ from coordq.bus.exclusive_consumer import (
     ExclusiveConsumerReply,
     acquire_exclusive_consumer,
 )
-from coordq.engine import bus_keys
 from coordq.engine.call import Call
 from tests.bus.bus_shard import BusShard
 from tests.bus.lost_reply_cases import Check, case
+from tests.lua_keys import lua_key
 
 
 @case
@@ -35,6 +35,6 @@ def end_reservation(bus: BusShard) -> tuple[Call[Any], Check]:
     bus.run(acquire_exclusive_consumer(0, "g", "r1"))
 
     def check(_: ExclusiveConsumerReply) -> None:
-        assert bus.execute("EXISTS", bus_keys.exclusive_consumer(bus.root, "g")) == 0
+        assert bus.execute("EXISTS", lua_key(bus.root, "bus:exclusive-consumer:<group>", "g")) == 0
 
     return acquire_exclusive_consumer(0, "g", "r1", lease_s=0), check

@@ -14,10 +14,10 @@ from coordq.bus.listener_registry import (
 )
 from coordq.bus.publish import expire_nonces, find_channel_cycle
 from coordq.bus.receive import ReceiveResult, ack_and_receive, extend_consumer, settle_all
-from coordq.engine import bus_keys
 from coordq.engine.call import Call
 from tests.bus.bus_shard import BusShard
 from tests.bus.lost_reply_cases import Check, case
+from tests.lua_keys import lua_key
 
 LISTENERS = [RegisteredListener("new", "", ("t.*",))]
 VERSION = group_version(ConsumerGroup("g", ("t.*",)), LISTENERS)
@@ -28,7 +28,12 @@ def join_group(bus: BusShard) -> tuple[Call[Any], Check]:
     """The worker is a member once."""
 
     def check(_: int) -> None:
-        assert bus.execute("ZCARD", bus_keys.group_members(bus.root, "g", VERSION.id)) == 1
+        assert (
+            bus.execute(
+                "ZCARD", lua_key(bus.root, "bus:group-members:<group>|<version>", "g", VERSION.id)
+            )
+            == 1
+        )
 
     return register_listeners(0, "w", VERSION, "join"), check
 
@@ -61,7 +66,7 @@ def extend_blocked_consumer(bus: BusShard) -> tuple[Call[Any], Check]:
     """The note of the extension expires."""
 
     def check(_: int) -> None:
-        assert bus.execute("PTTL", bus_keys.consumer_extended(bus.root, "w/0")) > 0
+        assert bus.execute("PTTL", lua_key(bus.root, "bus:consumer-extended:<consumer>", "w/0")) > 0
 
     return extend_consumer(0, "w/0", keep_s=60), check
 
@@ -90,7 +95,7 @@ def close_cycle_of_channels(bus: BusShard) -> tuple[Call[Any], Check]:
 
     def check(found: Any) -> None:
         assert found
-        assert bus.execute("PTTL", bus_keys.room_waits(bus.root, "c")) != -1
+        assert bus.execute("PTTL", lua_key(bus.root, "bus:room-waits:<channel>", "c")) != -1
 
     return find_channel_cycle("c", "a"), check
 
@@ -98,7 +103,7 @@ def close_cycle_of_channels(bus: BusShard) -> tuple[Call[Any], Check]:
 @case
 def expire_nonces_of_listener(bus: BusShard) -> tuple[Call[Any], Check]:
     """They are kept for five more minutes."""
-    key = bus_keys.listener_nonces(bus.root, "=a")
+    key = lua_key(bus.root, "bus:listener-nonces:<owner>", "=a")
     bus.execute("HSET", key, "m:1", "1 1")
 
     def check(_: int) -> None:

@@ -9,11 +9,11 @@ from coordq.bus.message import encode_message
 from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.bus.session import SessionRules
 from coordq.bus.session_view import Turn
-from coordq.engine import bus_keys
 from coordq.engine.call import Call
 from coordq.ids import new_id
 from tests.bus.bus_shard import BusShard, nonce
 from tests.bus.lost_reply_cases import Check, case
+from tests.lua_keys import lua_key
 
 
 def open_session(bus: BusShard) -> str:
@@ -122,7 +122,10 @@ def cleanup_sessions(bus: BusShard) -> tuple[Call[Any], Check]:
     bus.execute("ZADD", f"{bus.root}bus:sessions:due", "1", session_id)
 
     def check(_: Any) -> None:
-        assert bus.execute("HGET", bus_keys.session(bus.root, session_id), "why") == b"idle"
+        assert (
+            bus.execute("HGET", lua_key(bus.root, "bus:session:<session_id>", session_id), "why")
+            == b"idle"
+        )
 
     return talk.cleanup_sessions(bus.shard), check
 
@@ -134,6 +137,6 @@ def record_question_wait(bus: BusShard) -> tuple[Call[Any], Check]:
 
     def check(result: Any) -> None:
         assert result[1] == []
-        assert bus.execute("ZCARD", bus_keys.question_waits(bus.root, "@ada")) == 1
+        assert bus.execute("ZCARD", lua_key(bus.root, "bus:question-waits:<resource>", "@ada")) == 1
 
     return find_question_cycle(wait, [HeldResource("@ada")], 1), check

@@ -15,6 +15,7 @@ from coordq.engine.sync_engine import open_engine
 from coordq.errors import ChannelFull
 from coordq.ids import new_id
 from tests.bus.bus_shard import BusShard
+from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -247,7 +248,7 @@ def test_capacities_do_not_apply_to_sessions(bus: BusShard) -> None:
 def test_malformed_capacities_are_ignored(bus: BusShard) -> None:
     """The others are still listed."""
     bus.set_capacity("orders.*", 5, 1000)
-    bus.execute("HSET", bus_keys.capacities(bus.root), "odd", "many")
+    bus.execute("HSET", lua_key(bus.root, "bus:capacities"), "odd", "many")
 
     assert bus.run(channel_capacity.get_channel_capacities(bus.shard)) == [
         channel_capacity.ChannelCapacity("orders.*", 5, 1000)

@@ -11,8 +11,8 @@ from coordq.bus.exclusive_consumer import (
     ExclusiveConsumerReply,
     acquire_exclusive_consumer,
 )
-from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard
+from tests.lua_keys import lua_key
 
 pytestmark = pytest.mark.live
 
@@ -35,7 +35,9 @@ def test_a_group_is_reserved_until_the_lease_expires(bus: BusShard) -> None:
     ) == ExclusiveConsumerReply("r1", {})
     assert bus.run(acquire_exclusive_consumer(0, "g", "r2", lease_s=0)).owner == "r1"
     assert bus.run(acquire_exclusive_consumer(0, "h", "r2")).owner == ""
-    assert 0 < bus.execute("PTTL", bus_keys.exclusive_consumer(bus.root, "g")) <= 30_000
+    assert (
+        0 < bus.execute("PTTL", lua_key(bus.root, "bus:exclusive-consumer:<group>", "g")) <= 30_000
+    )
 
     bus.run(acquire_exclusive_consumer(0, "g", "r1", lease_s=0))
 

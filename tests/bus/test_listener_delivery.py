@@ -18,8 +18,8 @@ from coordq.bus.listener_registry import (
     renew_listeners,
 )
 from coordq.bus.receive import CRASHED, SUSPECT, ReceivedEntry, extend_consumer, extend_visibility
-from coordq.engine import bus_keys
 from tests.bus.bus_shard import BusShard
+from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -39,7 +39,7 @@ def renew_for(bus: BusShard, seconds: int, worker: str, *patterns: str) -> None:
 
 
 def topics(bus: BusShard) -> set[str]:
-    return set(bus.execute("HGET", bus_keys.patterns(bus.root), "g").decode().split())
+    return set(bus.execute("HGET", lua_key(bus.root, "bus:patterns"), "g").decode().split())
 
 
 def take(bus: BusShard, *, restarted: bool = False, **room: int) -> tuple[ReceivedEntry, ...]:
@@ -114,12 +114,16 @@ def test_a_worker_replaces_the_settings_of_versions_that_have_left(bus: BusShard
 @pytest.mark.parametrize("junk", [b"", b"\xff", b"1 2\n[[1]]", b"\n[[1,2,3]]", b"\n7"])
 def test_damaged_versions_and_notes_harm_nothing_else(bus: BusShard, junk: bytes) -> None:
     """Another program may have written them."""
-    bus.execute("HSET", bus_keys.group_versions(bus.root, "g"), "x", junk)
-    bus.execute("ZADD", bus_keys.group_members(bus.root, "g", "x"), "inf", "other")
+    bus.execute("HSET", lua_key(bus.root, "bus:group-versions:<group>", "g"), "x", junk)
+    bus.execute(
+        "ZADD", lua_key(bus.root, "bus:group-members:<group>|<version>", "g", "x"), "inf", "other"
+    )
     register(bus, "w", "join", "t")
     bus.publish("t", 1)
     (one,) = take(bus, a=1)
-    bus.execute("HSET", bus_keys.delivery_notes(bus.root, "g"), f"nt {one.entry_id}", junk)
+    bus.execute(
+        "HSET", lua_key(bus.root, "bus:delivery-notes:<group>", "g"), f"nt {one.entry_id}", junk
+    )
 
     assert bus.run(get_listeners(0, "g")) == [[]]
     assert len(take(bus, restarted=True, a=1)) == 1

@@ -16,6 +16,7 @@ from coordq.errors import TaskNotFound
 from coordq.fleet.election import LeaderCandidate, acquire_leadership
 from coordq.work.enqueue import enqueue, enqueue_many
 from tests.chaos.execution_log import ExecutionLog, Producer
+from tests.lua_keys import lua_key
 from tests.replicas import SentinelGroup, cut, is_master
 from tests.runtime.worker_process import started
 from tests.waiting import wait_until
@@ -93,7 +94,7 @@ def test_lost_writes_leave_a_consistent_state(
 ) -> None:
     """An enqueue, a claim, a finish, a unique key and an election, while no replica copies."""
     shard = ShardClient(client.engine)
-    leader_key = keys.leader(keys.root(namespace, 0))
+    leader_key = lua_key(keys.root(namespace, 0), "leader")
     first = client.engine.run(acquire_leadership(LeaderCandidate("a"))).leader.epoch
     ended, begun = shard.enqueue(), shard.enqueue(unique="kept")
     held = shard.claim(1).claims[0]

@@ -22,6 +22,7 @@ from coordq.errors import (
     UnrecognizedData,
 )
 from tests.engine.stub_server import StubServer, bulk
+from tests.lua_keys import lua_key
 from tests.servers import Server
 
 
@@ -88,7 +89,9 @@ def test_a_namespace_of_another_key_space_is_refused(
     redis_server: Server, namespace: str, schema: int
 ) -> None:
     """Older and newer data would be misread. The message says what to do."""
-    redis_server.ask("HSET", keys.meta(keys.root(namespace, 0)), "schema", schema, "shards", "1")
+    redis_server.ask(
+        "HSET", lua_key(keys.root(namespace, 0), "meta"), "schema", schema, "shards", "1"
+    )
 
     error = open_error(redis_server.url, namespace=namespace)
 
@@ -119,14 +122,14 @@ def test_an_invalid_layout_is_refused(
     redis_server: Server, namespace: str, fields: tuple[str, ...]
 ) -> None:
     """The error is SchemaMismatch, not a ValueError."""
-    redis_server.ask("HSET", keys.meta(keys.root(namespace, 0)), *fields)
+    redis_server.ask("HSET", lua_key(keys.root(namespace, 0), "meta"), *fields)
 
     assert isinstance(open_error(redis_server.url, namespace=namespace), SchemaMismatch)
 
 
 def test_a_layout_of_the_wrong_type_is_unrecognized(redis_server: Server, namespace: str) -> None:
     """Another program may use the same key."""
-    redis_server.ask("SET", keys.meta(keys.root(namespace, 0)), "junk")
+    redis_server.ask("SET", lua_key(keys.root(namespace, 0), "meta"), "junk")
 
     assert isinstance(open_error(redis_server.url, namespace=namespace), UnrecognizedData)
 

@@ -13,6 +13,7 @@ from coordq.client.client import Client
 from coordq.engine import keys
 from coordq.fleet.spawner_registry import inbox_name, list_spawners, register_spawner
 from tests.interfaces.conftest import Shell
+from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -171,7 +172,7 @@ def expire_after_command(client: Client, name: str) -> None:
     root = keys.root(client.namespace, 0)
     inbox = keys.inbox(root, inbox_name(name))
     wait_until(lambda: client.engine.execute(0, "EXISTS", inbox), what="the order")
-    client.engine.execute(0, "PEXPIRE", keys.spawner(root, name), 1)
+    client.engine.execute(0, "PEXPIRE", lua_key(root, "spawner:<name>", name), 1)
 
 
 @pytest.mark.parametrize(

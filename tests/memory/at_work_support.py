@@ -11,12 +11,13 @@ import pytest
 import coordq
 from coordq.client.memory.at_work.event_recorder import EventRecorder
 from coordq.client.operations.run_operation import run_operation
-from coordq.engine import agent_keys, keys
+from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.fleet.agents.directory import Directory
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.runtime.supervisor.work_recorder import WorkRecorder
+from tests.lua_keys import lua_key
 
 
 @pytest.fixture(name="client")
@@ -83,4 +84,4 @@ def prefer(client: coordq.Client, head_start: float) -> None:
     client.memory.prefer_better_agents(head_start)
     record_all(client)
     run_round(client, WorkRecorder())
-    assert client.engine.execute(0, "PERSIST", agent_keys.claim_preference(root(client)))
+    assert client.engine.execute(0, "PERSIST", lua_key(root(client), "claim-preference"))

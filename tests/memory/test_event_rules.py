@@ -23,6 +23,7 @@ from coordq.errors import CoordqError, MemoryFull, Refused, StaleEpoch
 from coordq.fleet.agents.track_record import (
     TrackRecord,
 )
+from tests.lua_keys import lua_key
 from tests.memory.at_work_support import claim, record_all, recorder, root, run
 from tests.memory.at_work_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
 from tests.proxy import LossyProxy
@@ -141,14 +142,14 @@ def test_a_damaged_record_harms_only_itself(client: Client, junk: bytes) -> None
     """Rules, cursors, track records, preferences, events and tasks."""
     client.memory.set_rule("b")
     for key, fields in {
-        agent_keys.recorder_settings: ("rule:a", "head-start"),
-        agent_keys.recorder_cursors: ("0",),
-        agent_keys.track_records: ("ada deploy", "bob deploy", "x"),
-        agent_keys.task_summaries: ("ada deploy failed", "bob deploy failed", "x"),
-        agent_keys.claim_preference: (" ", "ada"),
+        lua_key(root(client), "recorder:settings"): ("rule:a", "head-start"),
+        lua_key(root(client), "recorder:cursors"): ("0",),
+        agent_keys.track_records(root(client)): ("ada deploy", "bob deploy", "x"),
+        agent_keys.task_summaries(root(client)): ("ada deploy failed", "bob deploy failed", "x"),
+        lua_key(root(client), "claim-preference"): (" ", "ada"),
     }.items():
         for field in fields:
-            client.engine.execute(0, "HSET", key(root(client)), field, junk)
+            client.engine.execute(0, "HSET", key, field, junk)
     client.engine.execute(0, "XADD", keys.events(root(client)), "*", "e", junk)
     ids = run(client, "ada", "deploy", "ff")
     client.engine.execute(0, "SET", f"{root(client)}t:{ids[0]}", junk)

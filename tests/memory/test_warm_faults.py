@@ -20,6 +20,7 @@ from coordq.errors import Conflict, MemoryFull, NotReplicated, RedisFull
 from coordq.state.memory import calls
 from coordq.state.memory.entry import new_entry
 from tests.forms import FULL
+from tests.lua_keys import lua_key
 from tests.proxy import LossyProxy
 from tests.replicas import SentinelGroup, cut
 from tests.servers import Server
@@ -88,7 +89,7 @@ def test_threads_that_share_an_index_see_their_own_changes(client: Client) -> No
 
     with ThreadPoolExecutor(6) as pool:
         list(pool.map(work, range(40)))
-    pattern = memory_keys.memory_entry(keys.root(client.namespace, 0), "*")
+    pattern = lua_key(keys.root(client.namespace, 0), "memory:entry:<entry_id>", "*")
     assert client.engine.execute(0, "KEYS", pattern) == []
 
 
@@ -174,7 +175,7 @@ def test_an_index_catches_up_over_many_changes(client: Client, *, trimmed: bool)
     for number in range(520):
         memory.add(f"fact {number}", tags=["new"])
     if trimmed:
-        stream = memory_keys.memory_changes(keys.root(client.namespace, 0))
+        stream = lua_key(keys.root(client.namespace, 0), "memory:changes")
         client.engine.execute(0, "XTRIM", stream, "MAXLEN", 1)
 
     assert len(memory.search(tags=["new"], limit=1000)) == 521
@@ -275,14 +276,20 @@ def test_a_damaged_entry_harms_itself_only(client: Client, junk: bytes) -> None:
     root = keys.root(client.namespace, 0)
     ids = [memory.add(f"fact {number}").id for number in range(5)]
     execute(0, "HSET", memory_keys.memory_known(root), ids[0], junk)
-    execute(0, "HSET", memory_keys.memory_entry(root, ids[1]), "body", junk)
-    execute(0, "SET", memory_keys.memory_entry(root, ids[2]), junk)
+    execute(0, "HSET", lua_key(root, "memory:entry:<entry_id>", ids[1]), "body", junk)
+    execute(0, "SET", lua_key(root, "memory:entry:<entry_id>", ids[2]), junk)
     execute(
-        0, "HSET", memory_keys.memory_entry(root, ids[3]), "vector", junk, "embedder", "lexical"
+        0,
+        "HSET",
+        lua_key(root, "memory:entry:<entry_id>", ids[3]),
+        "vector",
+        junk,
+        "embedder",
+        "lexical",
     )
     execute(0, "HSET", memory_keys.memory_counts(root), junk, junk)
     execute(0, "HSET", memory_keys.memory_totals(root), "bytes", junk)
-    execute(0, "XADD", memory_keys.memory_changes(root), "*", junk, junk)
+    execute(0, "XADD", lua_key(root, "memory:changes"), "*", junk, junk)
 
     assert {one.id for one in memory.search("fact")} == set(ids[3:])
     assert list(memory.namespaces()) == ["default"]

@@ -28,6 +28,7 @@ from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
 from coordq.work.handlers import type_codec
 from coordq.work.task import NEXT, TERMINAL
+from tests.lua_keys import LUA_KEYS
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = sorted(
@@ -338,7 +339,7 @@ def states() -> str:
 
 def key_table() -> str:
     """Every key with its type."""
-    rows = []
+    rows = [f"| `{key}` | {first_line(holds)} |" for key, holds in LUA_KEYS.items()]
     functions = [
         *inspect.getmembers(keys, inspect.isfunction),
         *inspect.getmembers(plan_keys, inspect.isfunction),

@@ -8,29 +8,9 @@ def memory_known(root: str) -> str:
     return f"{root}memory:known"
 
 
-def memory_entry(root: str, entry_id: str) -> str:
-    """The text and the vector of a memory entry: HASH; that of a hot one expires."""
-    return f"{root}memory:entry:{entry_id}"
-
-
-def memory_hot(root: str) -> str:
-    """Hot memory entries: ZSET, score = when they expire, in milliseconds."""
-    return f"{root}memory:hot"
-
-
-def memory_warm(root: str) -> str:
-    """Warm memory entries: ZSET, score = the last add or use, in microseconds."""
-    return f"{root}memory:warm"
-
-
 def memory_indexed(root: str) -> str:
     """Memory entries whose text is in Redis: ZSET, all of score 0."""
     return f"{root}memory:indexed"
-
-
-def memory_changes(root: str) -> str:
-    """Ids of memory entries that changed: STREAM, capped."""
-    return f"{root}memory:changes"
 
 
 def memory_forgotten(root: str) -> str:
@@ -46,11 +26,6 @@ def memory_counts(root: str) -> str:
 def memory_totals(root: str) -> str:
     """`bytes` of hot and warm memory, `size` of all, entries `dropped`, cold `embedder`: HASH."""
     return f"{root}memory:totals"
-
-
-def memory_nonces(root: str) -> str:
-    """Recent calls to the memory, so that a repeat has no effect: ZSET, capped."""
-    return f"{root}memory:nonces"
 
 
 def memory_store(root: str) -> str:

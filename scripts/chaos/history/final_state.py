@@ -52,7 +52,7 @@ def read_final_state(engine: Engine) -> FinalState:
         unique_keys |= {
             name: holder.decode() for name, holder in _strings(engine, shard, keys.unique(root, ""))
         }
-        limit_slots |= _sets(engine, shard, keys.slots(root, ""))
+        limit_slots |= _sets(engine, shard, f"{root}slots:")
         waiting_for_limits |= _sets(engine, shard, keys.limit_waiting(root, ""))
         counters[shard] = {
             queue.decode(): _counters(engine, shard, keys.queue(root, queue.decode()))
@@ -93,7 +93,7 @@ def read_bus_state(engine: Engine) -> BusFinalState:
                 found.setdefault(group, []).extend(members)
         entries |= _entries(engine, shard, bus_keys.stream(root, ""))
         dead_letters |= _dead_messages(engine, shard)
-        for session_id in _members(engine, shard, bus_keys.sessions(root)):
+        for session_id in _members(engine, shard, f"{root}bus:sessions"):
             transcripts[session_id] = _transcript(engine, session_id)
     views = merge_groups(view for shard in range(engine.shards) for view in _groups(engine, shard))
     counters = {view.name: view.counters for view in views if not view.group.ephemeral}

@@ -319,7 +319,7 @@ class SystemUnderTest:
         """The supervisor that leads now; None when that is not known."""
         if not self.redis_available:
             return None
-        key = keys.leader(keys.root(NAMESPACE, 0))
+        key = f"{keys.root(NAMESPACE, 0)}leader"
         with suppress(CoordqError):
             text: Any = self.client.engine.execute(0, "GET", key)
             return self.processes.get((text or b"").decode().split(".")[0])

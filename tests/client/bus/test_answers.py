@@ -14,9 +14,10 @@ from coordq.client.client import Client
 from coordq.client.operations.sessions import SessionSpeaker
 from coordq.client.request_reply import ReplyCollector
 from coordq.client.sync_api.sessions import Session
-from coordq.engine import bus_keys, keys
+from coordq.engine import keys
 from coordq.errors import AnswerRestarted, InvalidMessage, SessionClosed, SessionFull, WaitTimeout
 from coordq.work.handlers.wait_state import SavedState, Waits
+from tests.lua_keys import lua_key
 
 pytestmark = pytest.mark.live
 ANSWER = st.tuples(st.sampled_from("gh"), st.text("ab", min_size=1, max_size=4))
@@ -118,7 +119,7 @@ def test_sessions_that_are_over_need_no_supervisor(client: Client) -> None:
     """They free their places, take no turns, and are reported as closed."""
     sessions = [client.sessions.open(agent="ada") for _ in range(1000)]
     other = client.sessions.get(client.sessions.open(agent="bob").id, agent="ada")
-    due = bus_keys.sessions_due(keys.root(client.namespace, 0))
+    due = lua_key(keys.root(client.namespace, 0), "bus:sessions:due")
     with pytest.raises(SessionFull):
         other.join()
 

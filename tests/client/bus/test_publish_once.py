@@ -12,10 +12,11 @@ import coordq
 from coordq.client.async_client import connect_async
 from coordq.client.client import Client
 from coordq.client.sync_api.subscription import Subscription
-from coordq.engine import bus_keys, keys
+from coordq.engine import keys
 from coordq.errors import AgentNotFound, ChannelFull
 from coordq.ids import created_ms, is_id, new_id, shard_of
 from tests.client.bus.mailbox_helpers import receive_bodies
+from tests.lua_keys import lua_key
 
 pytestmark = pytest.mark.live
 
@@ -111,7 +112,7 @@ def test_an_id_is_remembered_for_five_minutes(client: Client, messages: Subscrip
     one = new_id()
     client.bus.publish("t.x", 1, id=one, once=True)
 
-    key = bus_keys.call_nonce(keys.root(client.namespace, 0), f"!{one}:t.x")
+    key = lua_key(keys.root(client.namespace, 0), "bus:call-nonce:<nonce>", f"!{one}:t.x")
     left_ms = client.engine.execute(0, "PTTL", key)
     assert 60_000 < left_ms <= 300_000
     client.engine.execute(0, "DEL", key)

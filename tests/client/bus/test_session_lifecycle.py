@@ -9,7 +9,7 @@ import pytest
 from coordq.bus.session import cleanup_sessions
 from coordq.client.client import Client
 from coordq.client.sync_api.subscription import Subscription
-from coordq.engine import bus_keys, keys
+from coordq.engine import keys
 from coordq.errors import (
     NotParticipant,
     SessionClosed,
@@ -22,6 +22,7 @@ from tests.client.bus.mailbox_helpers import (
     receive_bodies,
     three_mailboxes,
 )
+from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -105,7 +106,7 @@ def test_pending_turns_are_delivered_after_the_close(
 def make_due(client: Client, session_id: str) -> None:
     """Make the session due for cleanup."""
     root = keys.root(client.namespace, 0)
-    client.engine.execute(0, "ZADD", bus_keys.sessions_due(root), "1", session_id)
+    client.engine.execute(0, "ZADD", lua_key(root, "bus:sessions:due"), "1", session_id)
 
 
 def test_an_idle_session_is_closed_and_then_deleted(client: Client) -> None:

@@ -14,6 +14,7 @@ from coordq.fleet.agents.registry import get_agents
 from coordq.interfaces.doctor.task_checks import check_tasks
 from coordq.work.claim import Claim, ClaimRequest, claim
 from tests.client.claims.test_claimed_tasks import expire, root, take
+from tests.lua_keys import lua_key
 from tests.servers import Server
 
 pytestmark = pytest.mark.live
@@ -84,7 +85,7 @@ def test_a_worker_has_time_to_come_back_after_an_outage(client: Client) -> None:
     client.engine.execute(0, "ZADD", keys.lease(root(client)), 1, held.key)
 
     assert client.tasks.claim(me="ada") is None
-    client.engine.execute(0, "PEXPIRE", agent_keys.expired_lease_seen(root(client)), 600_000)
+    client.engine.execute(0, "PEXPIRE", lua_key(root(client), "expired-lease-seen"), 600_000)
     assert take(client).id == held.id
 
 

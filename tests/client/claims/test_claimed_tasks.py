@@ -15,6 +15,7 @@ from coordq.engine import agent_keys, keys
 from coordq.errors import CoordqError, StaleClaim, TaskCancelled
 from coordq.fleet.agents.totals import AgentTotals, add_agent_totals
 from coordq.ids import shard_of
+from tests.lua_keys import lua_key
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 
@@ -321,7 +322,7 @@ def test_totals_count_a_run_once(client: Client) -> None:
 
     for amount in (5, 3, 6):
         send(amount, 0)
-    client.engine.execute(0, "DEL", agent_keys.agent_counts(root(client), "w"))
+    client.engine.execute(0, "DEL", lua_key(root(client), "agent-counts:<source>", "w"))
     send(7, 6)
 
     assert runs(client) == {"ada": (7, 0)}

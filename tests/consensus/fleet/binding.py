@@ -7,6 +7,7 @@ from coordq.engine import keys
 from coordq.engine.call import Call
 from coordq.fleet.election import LeaderCandidate
 from coordq.fleet.store_binding import confirm_leader, register_candidate
+from tests.lua_keys import lua_key
 
 URL = "quorum://a,b,c"
 
@@ -24,8 +25,8 @@ def expire_leader(client: Client) -> None:
     """Makes it long ago that the leader was heard."""
     for shard in range(client.engine.shards):
         root = keys.root(client.namespace, shard)
-        client.engine.execute(shard, "DEL", keys.leader(root))
-        client.engine.execute(shard, "HSET", keys.store_binding(root), "majority", 1)
+        client.engine.execute(shard, "DEL", lua_key(root, "leader"))
+        client.engine.execute(shard, "HSET", lua_key(root, "store-binding"), "majority", 1)
 
 
 def empty_redis(client: Client) -> None:

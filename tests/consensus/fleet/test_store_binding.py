@@ -29,6 +29,7 @@ from coordq.runtime.spawner.leader_fallback import LeaderFallback
 from coordq.runtime.supervisor.term import LeadershipTerm
 from tests import replicas
 from tests.consensus.fleet.binding import URL, confirmation, expire_leader
+from tests.lua_keys import lua_key
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -230,7 +231,9 @@ def test_only_a_change_that_was_made_is_reported_as_not_replicated(server_binary
 def test_an_interrupted_return_to_lease_mode_elects_nobody(client: Client) -> None:
     """The shard that is still bound would depose each leader at once, again and again."""
     expire_leader(client)
-    client.engine.execute(1, "SET", keys.store_binding(keys.root(client.namespace, 1)), "no hash")
+    client.engine.execute(
+        1, "SET", lua_key(keys.root(client.namespace, 1), "store-binding"), "no hash"
+    )
     with pytest.raises(UnrecognizedData):
         client.fleet.use_lease_mode()
 

@@ -22,6 +22,7 @@ from tests import replicas
 from tests.clusters import Cluster
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
 from tests.forms import FULL
+from tests.lua_keys import lua_key
 from tests.proxy import LossyProxy
 from tests.runtime.conftest import NewSpawner, NewSupervisor, NewWorker
 from tests.runtime.spawner_process import GROUP
@@ -242,7 +243,7 @@ def test_a_leader_binds_all_shards_of_a_cluster(
         supervisor = new_supervisor(url, consensus=store_url, lease_s=30)
         first = wait_for_leader(client, supervisor)
         client.topology.set("ring", ["a", "b", "c"])
-        client.engine.execute(3, "SET", keys.epoch_server(keys.root(namespace, 3)), "another")
+        client.engine.execute(3, "SET", lua_key(keys.root(namespace, 3), "epoch-server"), "another")
         second = wait_for_leader(client, supervisor, above=first)
 
         for shard in range(4):

@@ -16,6 +16,7 @@ from coordq.client.operations.run_operation import run_operation
 from coordq.engine import keys
 from coordq.errors import Conflict, OutcomeUnknown, Refused, StaleEpoch, WrongConsensusStore
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
+from tests.lua_keys import lua_key
 
 pytestmark = pytest.mark.live
 NAMES = ["a", "b", "c"]
@@ -146,7 +147,9 @@ def test_another_or_an_older_store_is_refused(
     client: Client, field: str, error: type[Exception], message: str
 ) -> None:
     """A change there would never reach the fleet."""
-    client.engine.execute(0, "HSET", keys.store_binding(keys.root(client.namespace, 0)), field, 99)
+    client.engine.execute(
+        0, "HSET", lua_key(keys.root(client.namespace, 0), "store-binding"), field, 99
+    )
 
     with pytest.raises(error, match=message):
         client.fleet.set_expected_size(9)
@@ -189,7 +192,7 @@ def test_a_committed_change_is_not_reported_as_refused(client: Client) -> None:
 @pytest.mark.parametrize("store_kind", ["quorum"], indirect=True)
 def test_a_damaged_number_of_the_binding_blocks_no_change(client: Client) -> None:
     """Lua compared what it could not return, so each copy was refused."""
-    binding = keys.store_binding(keys.root(client.namespace, 0))
+    binding = lua_key(keys.root(client.namespace, 0), "store-binding")
     for size, text in enumerate(("1.5", "1e999", "9" * 400), 1):
         client.engine.execute(0, "HSET", binding, "unbound", text, "copying", text)
         client.fleet.set_expected_size(size)

@@ -11,12 +11,13 @@ from coordq.engine import keys
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import InvalidOption, StaleEpoch
 from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
+from tests.lua_keys import lua_key
 from tests.replicas import Pair, cut
 from tests.servers import HOST, Server
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
-EPOCH_KEY = keys.epoch(keys.root("epochs", 0))
+EPOCH_KEY = lua_key(keys.root("epochs", 0), "epoch")
 
 
 @pytest.fixture

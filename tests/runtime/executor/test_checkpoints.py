@@ -10,6 +10,7 @@ import pytest
 from coordq.client.client import Client
 from coordq.engine import keys
 from coordq.work.handlers.backoff import Backoff
+from tests.lua_keys import lua_key
 from tests.runtime.conftest import NewWorker
 from tests.runtime.suspending_tasks import kinds, lasting
 from tests.runtime.worker_process import started
@@ -40,7 +41,9 @@ def test_killed_run_continues_after_its_last_checkpoint(
 
 def _state(client: Client, task_id: str) -> bytes | None:
     root = keys.root(client.namespace, 0)
-    state: bytes | None = client.engine.execute(0, "HGET", keys.checkpoint(root, task_id), "state")
+    state: bytes | None = client.engine.execute(
+        0, "HGET", lua_key(root, "checkpoint:<task_id>", task_id), "state"
+    )
     return state
 
 

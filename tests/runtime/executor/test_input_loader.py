@@ -19,6 +19,7 @@ from coordq.runtime.executor.input_loader import InputLoader, needs_inputs
 from coordq.work.claim import Claim
 from coordq.work.flow.resolve_inputs import InputNotFound
 from tests.claims import claim_of
+from tests.lua_keys import lua_key
 from tests.servers import Server
 
 pytestmark = pytest.mark.live
@@ -54,7 +55,7 @@ def claim_with_inputs(inputs: dict[str, Any], **args: Any) -> Claim:
 def claim_with_state(client: Client, **fields: str) -> Claim:
     """Return a claim of a task that has saved these fields."""
     claim = replace(claim_of("n"), has_checkpoint=True)
-    key = keys.checkpoint(keys.root(client.namespace, 0), claim.id)
+    key = lua_key(keys.root(client.namespace, 0), "checkpoint:<task_id>", claim.id)
     flat = [word for name, text in fields.items() for word in (name.replace("_", ":"), text)]
     client.engine.execute(0, "HSET", key, *flat)
     return claim

@@ -8,7 +8,7 @@ import pytest
 
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.client.client import Client
-from coordq.engine import bus_keys, keys
+from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import SessionNotFound, StaleEpoch
 from coordq.fleet.election import publish_epoch
@@ -17,6 +17,7 @@ from coordq.runtime.supervisor.service_list import services
 from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
 from tests.bus.bus_shard import BusShard
+from tests.lua_keys import lua_key
 
 
 @pytest.fixture
@@ -70,7 +71,7 @@ def test_former_leader_deletes_nothing(bus: BusShard, redis_url: str) -> None:
 
 def expire(client: Client, *session_ids: str) -> None:
     """Let the time of these sessions end."""
-    due = bus_keys.sessions_due(keys.root(client.namespace, 0))
+    due = lua_key(keys.root(client.namespace, 0), "bus:sessions:due")
     for session_id in session_ids:
         client.engine.execute(0, "ZADD", due, "1", session_id)
 
@@ -116,4 +117,7 @@ def test_former_leader_closes_no_session(bus: BusShard, client: Client, redis_ur
         clean(bus, redis_url, BusJanitor(), epoch=8)
 
     # `get` would close it itself
-    assert bus.execute("HGET", bus_keys.session(bus.root, session.id), "state") == b"open"
+    assert (
+        bus.execute("HGET", lua_key(bus.root, "bus:session:<session_id>", session.id), "state")
+        == b"open"
+    )

@@ -14,6 +14,7 @@ from coordq.client.client import Client, connect
 from coordq.engine import keys
 from coordq.errors import TaskFailed
 from coordq.runtime.executor.rerouter import code_version
+from tests.lua_keys import lua_key
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
@@ -127,7 +128,7 @@ def test_a_task_waits_for_a_version_that_restarts(
             assert handle.result(timeout=60) == ["new", 1]
             new.stop()
 
-        key = keys.code_versions(keys.root(namespace, 0))
+        key = lua_key(keys.root(namespace, 0), "code-versions")
         assert client.engine.execute(0, "TTL", key) > 600
         for version in client.engine.execute(0, "ZRANGE", key, 0, -1):
             client.engine.execute(0, "ZADD", key, 1, version)

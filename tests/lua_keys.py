@@ -1,0 +1,243 @@
+"""The Redis keys that only Lua scripts use, for tests and for the table of keys in the docs.
+
+Keys that the Python code uses have a function in `coordq.engine.keys` or a module beside it.
+"""
+
+from __future__ import annotations
+
+import re
+
+LUA_KEYS = {
+    "agent-counts:<source>": (
+        "What a worker or a claim has added to the totals: HASH, expires; shard 0 only."
+    ),
+    "agent-totals:updated": "When the totals of each agent last grew: ZSET, capped; shard 0 only.",
+    "agent-workers": (
+        "Which workers host an agent: ZSET of `<agent> <worker>`, all of score 0; shard 0 only."
+    ),
+    "agents": "The registry of agents: HASH, name to record, see lua/lib/agents.lua; shard 0 only.",
+    "agents:moved": (
+        "The revision in which each agent last changed, or was deleted: ZSET; shard 0 only."
+    ),
+    "agents:revision": (
+        "The revision of the last change of the registry: STRING, in microseconds; shard 0 only."
+    ),
+    "answer-nonce:<nonce>": (
+        "An approval or signal that was handled, so that a repeat is ignored: STRING, expires."
+    ),
+    "breaker:<subject>": (
+        "A circuit breaker: HASH, see lua/lib/breaker.lua, may expire; shard 0 only."
+    ),
+    "breakers": (
+        "Subjects with a circuit breaker, and when each was last written: ZSET; shard 0 only."
+    ),
+    "bucket:<slot>": "When a limit's bucket is full again: STRING, microseconds, expires.",
+    "bus:call-nonce:<nonce>": "The reply of a call, for repeated calls: STRING, expires.",
+    "bus:capacities": "Capacities of channels and patterns: HASH of `<entries> <bytes>`.",
+    "bus:ch:<channel>": "A channel's counters and capacity: HASH, see lua/lib/channel.lua.",
+    "bus:channel-groups:<channel>": (
+        "The groups of a channel: HASH of group to +, or - while it is being removed."
+    ),
+    "bus:channels": "Channels and when each was last published to: ZSET, score in milliseconds.",
+    "bus:consumer-extended:<consumer>": (
+        "When a worker last extended all messages of a blocked child: STRING, expires."
+    ),
+    "bus:consumer-heartbeats": (
+        "Consumers of all groups and their last calls: ZSET, score in milliseconds."
+    ),
+    "bus:consumers:<group>": "Consumers of a group and when each joined: HASH.",
+    "bus:dead": "Dead letters of the bus: STREAM, capped, see lua/lib/dead_letter_message.lua.",
+    "bus:deferred:<group>|<route>": (
+        "Messages that wait for one listener: ZSET, expires, see lua/lib/listener_delivery.lua."
+    ),
+    "bus:delivery-log": (
+        "The groups that the newest messages went to, and those that dropped them: STRING, expires."
+    ),
+    "bus:delivery-log:older": (
+        "Earlier pages of the delivery log: STREAM, capped, expires, see lua/lib/delivery_log.lua."
+    ),
+    "bus:delivery-notes:<group>": "Crashes and routes of a group's messages: HASH, expires.",
+    "bus:exclusive-consumer:<group>": (
+        "The only consumer of a group, for causal order: STRING, expires."
+    ),
+    "bus:explicit-settings": (
+        "The settings that were named for each group, which listeners keep: HASH."
+    ),
+    "bus:g:<group>": "A group's counters: HASH.",
+    "bus:group-members:<group>|<version>": (
+        "The workers that run a version of a group: ZSET, score = until when, expires."
+    ),
+    "bus:group-versions:<group>": (
+        "A group's settings and listeners in each version of the code: HASH, expires."
+    ),
+    "bus:last-receive:<consumer>": (
+        "The last messages of a consumer, for repeated calls: STRING, expires."
+    ),
+    "bus:listener-nonces:<owner>": (
+        "What a listener has published for one message, for its later runs: HASH, expires."
+    ),
+    "bus:participants:<session_id>": (
+        "The participants of a session: HASH of name to `<state> <at> <nth> <role>`."
+    ),
+    "bus:patterns": "Patterns of the groups that have any: HASH.",
+    "bus:pending-acks:<channel>": (
+        "How many groups have not acknowledged an entry: HASH, for entries of several groups."
+    ),
+    "bus:question-waits:<resource>": (
+        "Listeners that wait for an answer, by what they hold: ZSET, first shard only, expires."
+    ),
+    "bus:removed-groups": (
+        "Removed groups whose messages are not all dropped yet: HASH, group to why."
+    ),
+    "bus:room-waits:<channel>": (
+        "The full channels for which the listeners of a channel wait: ZSET, expires."
+    ),
+    "bus:session:<session_id>": "A session: HASH, see lua/lib/session.lua.",
+    "bus:sessions": "Sessions and when each last changed: ZSET, score in milliseconds.",
+    "bus:sessions:due": (
+        "Sessions and when each has to be closed or deleted: ZSET, score in milliseconds."
+    ),
+    "bus:sessions:of:<name>": "The open sessions of a participant: ZSET, score in milliseconds.",
+    "bus:turn-nonces:<session_id>": (
+        "Turns by the nonces of their calls: HASH of nonce to `<turn> <message>`."
+    ),
+    "bus:version": "A counter of changes of groups and capacities: STRING.",
+    "checkpoint:<task_id>": (
+        "What a task keeps from one run to the next: HASH, see lua/lib/checkpoints.lua."
+    ),
+    "claim-passed:<name>": (
+        "That a worker has left a task to others and woken them: STRING for 20 s, on each shard."
+    ),
+    "claim-preference": (
+        "Which workers leave new tasks to which others: HASH for 10 s, on each shard."
+    ),
+    "claimant:<name>": "The last claims of a claimant, for repeated calls: STRING, expires.",
+    "code-versions": (
+        "The versions of the code that workers have run recently: ZSET on shard 0, expires."
+    ),
+    "ended": "Recently succeeded or cancelled tasks, newest first: LIST, capped.",
+    "epoch": "The highest epoch of a leader that was seen: STRING.",
+    "epoch-server": (
+        "The server that stored the epoch, by its run id and its last promotion: STRING."
+    ),
+    "event-nonce:<nonce>": "Events of the leader that were written already: STRING, expires.",
+    "expired-lease-seen": (
+        "The end of a worker's lease that a claimant saw expired: STRING for a week, on each shard."
+    ),
+    "external-agents": (
+        "Agents outside workers: HASH of until when they count as online, and load; shard 0 only."
+    ),
+    "flow:<flow_id>:graph": "A flow's steps and edges, for display: LIST of JSON.",
+    "flows": "All flows and when each was created: ZSET, score in milliseconds.",
+    "flows:ended": "Flows to be deleted, and when: ZSET, score in milliseconds.",
+    "holders-checked:<task_id>": (
+        "A task has checked that the holders of its limit still run: STRING, expires; shard 0 only."
+    ),
+    "last-leader": "The last leader, and whether it resigned: STRING; shard 0 only.",
+    "leader": "The leader of the supervisors: STRING, expires; shard 0 only.",
+    "limit-invited:<slot>": (
+        "Tasks for which a limit of several shards has reserved room: ZSET, expires."
+    ),
+    "limit-refused:<slot>": (
+        "Exists when shard 0 has just refused a task for this limit: STRING, expires."
+    ),
+    "limit-remote:<slot>": (
+        "Tasks of other shards that a limit has refused: ZSET, expires; shard 0 only."
+    ),
+    "limits": "Limits that are set: HASH, name to text, see lua/lib/limit_slots.lua.",
+    "memory:changes": "Ids of memory entries that changed: STREAM, capped.",
+    "memory:entry:<entry_id>": (
+        "The text and the vector of a memory entry: HASH; that of a hot one expires."
+    ),
+    "memory:hot": "Hot memory entries: ZSET, score = when they expire, in milliseconds.",
+    "memory:nonces": "Recent calls to the memory, so that a repeat has no effect: ZSET, capped.",
+    "memory:warm": "Warm memory entries: ZSET, score = the last add or use, in microseconds.",
+    "meta": "The layout of the namespace: HASH, shard 0 only.",
+    "needed-by:<task_id>": (
+        "Tasks for which the record of a task is kept: ZSET, see lua/lib/retention.lua."
+    ),
+    "needs:<task_id>": "Tasks whose records are kept for a task: LIST, see lua/lib/retention.lua.",
+    "offline-agents": "Since when agents are offline: HASH; shard 0 only.",
+    "outbox-numbers": (
+        "The last outbox entry that was sent, and the last one applied from each shard: HASH."
+    ),
+    "outbox:<target>": "Changes that another shard has to apply: ZSET, see lua/lib/outbox.lua.",
+    "pauses": "Limits under which nothing starts: ZSET, score = until when, in milliseconds.",
+    "permit-request:<task_id>": (
+        "A task's open request for a permit: STRING, expires, see lua/lib/shared_limits.lua."
+    ),
+    "permit:<task_id>": (
+        "The permission for a limited task of another shard to start: STRING; shard 0 only."
+    ),
+    "plan-conflict-ids:<name>": (
+        "The conflicts that were reported since the last trim: SET, capped."
+    ),
+    "plan-deleted:<plan_id>": (
+        "Marks a plan as deleted, so that no replica restores it: STRING, expires."
+    ),
+    "plan-old-conflict-ids:<name>": (
+        "The conflicts that were reported in the generation before: SET."
+    ),
+    "plans": "The names of the shard's plans: ZSET, in the order of the alphabet.",
+    "probed:<visit>": (
+        "Marks a task as visited by a search for cycles across shards: STRING, expires."
+    ),
+    "reclaim-grace": "No expired lease is reclaimed while this exists: STRING, expires.",
+    "recorder:cursors": (
+        "The last event of each shard that the leader has recorded: HASH; shard 0 only."
+    ),
+    "recorder:settings": (
+        "The rules for events in memory, and the head start of better agents: HASH; shard 0 only."
+    ),
+    "remote-waits:<task_id>": (
+        "Tasks of other shards that a task waits for: HASH, see lua/lib/remote_waits.lua."
+    ),
+    "report:<part>": (
+        "The last report of a service of the leader: STRING, JSON, expires; shard 0 only."
+    ),
+    "reroute:<code_version>": (
+        "Scheduled tasks that workers of a code version may take at once: ZSET, expires."
+    ),
+    "schedule:<name>": "A schedule and its last runs: HASH, see lua/work/set_schedule.lua.",
+    "schedules": "Schedules and when each is next due: ZSET, score in milliseconds.",
+    "shed-nonce:<nonce>": "A call of shard/shed_task that has shed a task: STRING, expires.",
+    "signal-value:<name>:<number>": "The value of a kept signal: STRING, JSON, expires.",
+    "signal:<name>": (
+        "Signals that are kept for tasks that wait later: ZSET of their numbers, expires."
+    ),
+    "slots:<slot>": (
+        "Tasks that hold a slot of a limit: ZSET of ids, score = birth in milliseconds."
+    ),
+    "spawned:<task_id>": (
+        "The key and id of each task that a task has spawned: HASH, see lua/lib/spawn.lua."
+    ),
+    "spawner:<name>": "The worker groups of such a fleet: STRING, JSON, expires; shard 0 only.",
+    "spawners": (
+        "Fleets that `coordq fleet up` runs, and their last heartbeats: ZSET; shard 0 only."
+    ),
+    "spent:<slot>": "Units of a budget that are spent: STRING, expires with the period.",
+    "store-binding": (
+        "The consensus store that elects the leaders, see lua/lib/store_binding.lua: HASH."
+    ),
+    "task-summaries:times": (
+        "When the task of each of the at most 2,000 summaries ended: ZSET; shard 0 only."
+    ),
+    "tenant-starts": "How many tasks of each tenant were started: HASH.",
+    "tenants": "Tenants and their weights: HASH.",
+    "topology:past": "The last versions of the topology: LIST, capped; shard 0 only.",
+    "track-records:times": (
+        "When each of the at most 2,000 track records last changed: ZSET; shard 0 only."
+    ),
+    "weights:<queue>": "Weights of tenants for one queue, instead of the general ones: HASH.",
+    "window:<slot>": "The last starts under a sliding window: LIST, microseconds, capped, expires.",
+    "worker-agents": (
+        "Which agents a worker hosts: ZSET of `<worker> <agent>`, all of score 0; shard 0 only."
+    ),
+}
+
+
+def lua_key(root: str, pattern: str, *words: object) -> str:
+    """The key of a shard, with one of `words` in place of each `<name>` in its pattern."""
+    assert pattern in LUA_KEYS
+    assert pattern.count("<") == len(words)
+    return root + re.sub(r"<\w+>", "{}", pattern).format(*words)
