@@ -1,28 +1,40 @@
-"""Every error that coordq raises: one tree, with one stable `code` and one exit code each.
+"""Every error that coordq raises: a small tree of classes, and a stable `code` for each cause.
 
 A message says what happened, to what, and what to do. Attributes carry the facts, so a program
-never has to parse a message. `code` is part of the interface: the name of the class in kebab-case,
-such as `queue-full`. `exit_code` is what the command line ends with.
+never has to parse a message. `exit_code` is what the command line ends with.
+
+An error has a class of its own only if callers handle it differently. Its code is then the name of
+the class in kebab-case, such as `queue-full`. The others are listed in `CODES`, and raised as
+`NotFound(message, code="queue-not-found", queue=name)`.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Any, ClassVar
+from typing import Any, Final
 
 
 class CoordqError(Exception):
-    """The base class of all errors; never raised itself."""
+    """The base class of all errors.
 
-    code: ClassVar[str] = "coordq-error"
-    exit_code: ClassVar[int] = 1
+    Args:
+        message: What happened, to what, and what to do.
+        code: One of the codes that `CODES` lists for this class. Default: the code of the class.
+        **facts: The details of the message. They also become attributes.
+
+    """
+
+    code: str = "coordq-error"
+    exit_code: int = 1
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         cls.code = re.sub(r"(?<=[a-z])(?=[A-Z])", "-", cls.__name__).lower()
 
-    def __init__(self, message: str, **facts: Any) -> None:
+    def __init__(self, message: str, *, code: str | None = None, **facts: Any) -> None:
         super().__init__(message)
+        self.code = code or self.code
+        self.exit_code = _EXIT_CODES.get(self.code, self.exit_code)
         self.message = message
         self.facts = facts
         for name, value in facts.items():
@@ -32,7 +44,8 @@ class CoordqError(Exception):
         raise AttributeError(name)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuild, (type(self), self.message, self.facts)
+        code = {} if self.code == type(self).code else {"code": self.code}
+        return _rebuild, (type(self), self.message, self.facts | code)
 
 
 def _rebuild(kind: type[CoordqError], message: str, facts: dict[str, Any]) -> CoordqError:
@@ -510,3 +523,242 @@ class StoreAccessDenied(CoordqError):
     """The consensus store refuses the login, a certificate or a key. Check its URL and roles."""
 
     exit_code = 4
+
+
+CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
+    CoordqError: {
+        "blocking-wait": (
+            "A task tried to block on a task or flow that may need its slot. Use `ctx.wait_for`."
+        ),
+        "delivery-incomplete": (
+            "Not all groups have acknowledged a message. See `coordq bus delivery`. Facts: id, "
+            "missing."
+        ),
+        "hop-limit-exceeded": (
+            "Too many messages in a row caused each other. End the exchange, or raise `max_hops`."
+        ),
+        "invalid-embedding": (
+            "An embedder did not return one valid vector for each text. Correct it."
+        ),
+        "result-rejected": (
+            "A second agent rejected the result. Facts: id, by (the checking task), note."
+        ),
+        "script-error": (
+            "A Lua script was called wrongly, or failed. This is a bug: please report it."
+        ),
+        "script-missing": "A Lua script is missing from the installation. Reinstall coordq.",
+    },
+    InvalidInput: {
+        "invalid-agent": (
+            "The definition of an agent or task cannot work. Correct it; the message says where."
+        ),
+        "invalid-breaker": (
+            "A circuit breaker, retry budget or bulkhead is misconfigured. Facts: field to correct."
+        ),
+        "invalid-certificate": (
+            "A certificate does not prove its verdict. Do not act on the verdict."
+        ),
+        "invalid-decision": (
+            "A request for a verdict does not fit the list of judges. Correct it. Facts: "
+            "list_version."
+        ),
+        "invalid-evidence": "Evidence does not prove that a judge equivocated. Do not act on it.",
+        "invalid-fleet-file": (
+            "A fleet file cannot be read, or has an invalid value. Correct the line it names."
+        ),
+        "invalid-judge-list": (
+            "A list of judges is damaged, forged, outdated or breaks a rule. The message says "
+            "which."
+        ),
+        "invalid-limit": "A rate, concurrency, budget or weight is invalid. Correct it.",
+        "invalid-memory-entry": (
+            "A text, trace or decision for the memory is malformed. Facts: field to correct."
+        ),
+        "invalid-message": "A message body is not JSON, or its header is invalid. Correct it.",
+        "invalid-name": (
+            "A name does not match its pattern. Use the characters that the message lists."
+        ),
+        "invalid-plan-edit": (
+            "An edit of a plan has an unknown field, or a value that the field cannot take."
+        ),
+        "invalid-routes": (
+            "Routes or labelled texts have an invalid name, text or threshold. Correct them."
+        ),
+        "invalid-schedule": (
+            "A cron expression, interval, time zone or policy is invalid. Correct it."
+        ),
+        "invalid-signing-key": (
+            "A signing key is unreadable, open to other users, or the wrong one. Give the right "
+            "one."
+        ),
+        "invalid-topic": "A topic, pattern or channel has an invalid name. Correct it.",
+        "invalid-topology": (
+            "A topology of agents breaks a rule. Facts: rule, agents, problems to solve."
+        ),
+        "invalid-url": (
+            "A Redis URL cannot be parsed. Correct it, or unset COORDQ_URL for the embedded server."
+        ),
+        "invalid-value": (
+            "A value or result to be stored is not JSON, or would read back changed. Convert it."
+        ),
+        "result-not-json": "A handler returned something that JSON cannot represent.",
+        "spawn-key-reused": (
+            "A key of `ctx.spawn` was repeated with other arguments. Use another key. Facts: key, "
+            "id."
+        ),
+        "unsatisfiable-requirements": (
+            "No strategy meets all requirements. Relax one. Facts: possible, what can be had."
+        ),
+    },
+    InvalidSetting: {
+        "no-consensus-store": (
+            "No consensus store is configured. Run `coordq consensus dev`, and set "
+            "COORDQ_CONSENSUS."
+        ),
+    },
+    InvalidArguments: {
+        "input-not-found": "The task whose result is an input was deleted. Facts: id.",
+    },
+    InvalidOption: {
+        "invalid-time": (
+            "A delay, time or timeout is negative, too long or without a time zone. Correct it."
+        ),
+    },
+    PayloadTooLarge: {
+        "result-too-large": (
+            "A handler's result exceeds the limit. Store the data, and return a reference."
+        ),
+    },
+    InvalidFlow: {
+        "invalid-condition": (
+            "A condition cannot be parsed. Correct it. Facts: condition, and the position in it."
+        ),
+    },
+    NotFound: {
+        "breaker-not-found": (
+            "No circuit breaker has this subject: it has no calls and no settings yet."
+        ),
+        "channel-not-found": (
+            "The channel does not exist, or has been empty for a while. `coordq bus list` shows "
+            "them."
+        ),
+        "fleet-not-found": (
+            "No fleet or group of this name is running. Start it with `coordq fleet up`."
+        ),
+        "group-not-found": (
+            "No consumer group has this name. Subscribe first; `coordq bus groups` lists them."
+        ),
+        "judge-not-found": (
+            "No such judge, or no list of judges. `coordq judges list` shows the judges."
+        ),
+        "limit-not-found": "No limit has this name. `coordq limit list` shows them.",
+        "log-trimmed": (
+            "The entries were trimmed from the log. Start from a snapshot. Facts: trimmed_index."
+        ),
+        "memory-entry-not-found": (
+            "No memory entry has this id. Check it; or the entry was forgotten, or has expired."
+        ),
+        "message-not-found": (
+            "The message is too old, had no receivers, or was never published. Check its id."
+        ),
+        "plan-item-not-found": "The plan has no item with this id.",
+        "plan-not-found": (
+            "No plan has this name, or it was deleted. `coordq plan open` creates one."
+        ),
+        "queue-not-found": (
+            "No queue has this name. `coordq queue list` shows those that were used."
+        ),
+        "schedule-not-found": "No schedule has this name. `coordq schedule list` shows them.",
+        "session-not-found": (
+            "No session has this id. Check it; or the session was deleted after its retention."
+        ),
+        "tenant-not-found": "No tenant has this name: it has no task and no weight yet.",
+        "topology-not-found": "No topology is set, or this version is no longer stored. Set one.",
+        "worker-not-found": "No running worker has this name. `coordq workers list` shows them.",
+    },
+    RedisUnreachable: {
+        "embedded-server-failed": (
+            "The embedded Redis did not start. The message has its last output and its log."
+        ),
+    },
+    UnsafeServer: {
+        "eviction-enabled": (
+            "The server deletes keys when full. Set maxmemory-policy to noeviction."
+        ),
+        "server-too-old": (
+            "The server is older than Redis 6.2. Upgrade it, or use the embedded server."
+        ),
+    },
+    Refused: {
+        "dependency-cycle": (
+            "Tasks would wait for each other for ever. Remove an edge of the path. Facts: path."
+        ),
+        "flow-ended": (
+            "A flow that has ended takes no more tasks. Submit a new one. Facts: id, state."
+        ),
+        "log-full": "A log holds a million batches. Trim it.",
+        "memory-full": (
+            "A tier of the memory is full. Forget entries, or check the cold store. Facts: tier."
+        ),
+        "no-durable-context": (
+            "Only the run of a single task can store or wait, and not this one. Facts: what."
+        ),
+        "not-participant": (
+            "A speaker or recipient is not in the session. Let them join first. Facts: id, name."
+        ),
+        "not-your-turn": "It is another participant's turn. Wait for yours. Facts: id, next.",
+        "session-closed": "The session is closed. Open a new one. Facts: id, why.",
+        "session-full": (
+            "The session has reached its limit of turns, bytes or participants. Facts: id."
+        ),
+        "too-few-judges": (
+            "Fewer than 3f+1 judges are, or would be left, on the list. Admit more judges."
+        ),
+        "topology-denied": (
+            "The topology does not allow this message. Facts: sender, receiver, version."
+        ),
+    },
+    AskFailed: {
+        "question-cycle": (
+            "Handlers wait for each other's answers. Let one answer first. Facts: error, by."
+        ),
+    },
+}
+"""The codes without a class of their own and what they mean, by the class that is raised."""
+_EXIT_CODES: Final = {"invalid-certificate": 1, "invalid-evidence": 1}
+"""The codes whose exit code is not that of their class: a failed check is no usage error."""
+
+
+def from_code(code: str, message: str, **facts: Any) -> CoordqError:
+    """Make the error that has this code, for example one that another process has reported.
+
+    Args:
+        code: Any code. An unknown one, perhaps of a newer version, gives a plain `CoordqError`.
+        message: The message of the error.
+        **facts: Its facts.
+
+    """
+    classes = (one for one in globals().values() if isinstance(one, type))
+    for kind in classes:
+        if issubclass(kind, CoordqError) and (code == kind.code or code in CODES.get(kind, ())):
+            return kind(message, code=code, **facts)
+    return CoordqError(message, code=code, **facts)
+
+
+def is_error(error: object, *kinds: str | type[BaseException]) -> bool:
+    """Whether an error has one of these codes, or is an instance of one of these classes."""
+    code = error.code if isinstance(error, CoordqError) else None
+    return any(kind == code if isinstance(kind, str) else isinstance(error, kind) for kind in kinds)
+
+
+class suppress_errors:  # noqa: N801 - used like a function, as contextlib.suppress is
+    """Like `contextlib.suppress`, for codes as well as classes."""
+
+    def __init__(self, *kinds: str | type[Exception]) -> None:
+        self._kinds = kinds
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
+        return is_error(error, *self._kinds)

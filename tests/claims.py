@@ -60,7 +60,7 @@ def error_of(outcome: TaskOutcome | None) -> dict[str, str]:
     """The error of a failed, retried or cancelled outcome."""
     assert outcome is not None
     error = json.loads(outcome.body)
-    assert set(error) == {"type", "message", "traceback", "reason"}
+    assert set(error) - {"code"} == {"type", "message", "traceback", "reason"}
     return dict(error)
 
 

@@ -17,14 +17,7 @@ from coordq.bus.session_view import SessionView, Turn, read_turn, read_view
 from coordq.content_hash import digest
 from coordq.engine.call import Argument, Call
 from coordq.errors import (
-    AgentNotFound,
-    Conflict,
-    CoordqError,
-    NotParticipant,
-    NotYourTurn,
-    SessionClosed,
-    SessionFull,
-    SessionNotFound,
+    from_code,
 )
 from coordq.ids import shard_of
 
@@ -251,41 +244,41 @@ def cleanup_sessions(
     )
 
 
-_ERRORS: Final[dict[str, tuple[type[CoordqError], str, str]]] = {
+_ERRORS: Final[dict[str, tuple[str, str, str]]] = {
     "unknown": (
-        SessionNotFound,
+        "session-not-found",
         "There is no session {id}: it was never opened, or has been deleted.",
         "",
     ),
-    "closed": (SessionClosed, "Session {id} is closed ({detail}).", "why"),
+    "closed": ("session-closed", "Session {id} is closed ({detail}).", "why"),
     "nobody": (
-        AgentNotFound,
+        "agent-not-found",
         "Nobody consumes the mailbox of {detail!r}: start its worker, or subscribe to it.",
         "agent",
     ),
-    "busy": (SessionFull, "{detail!r} takes part in 1,000 sessions already.", "name"),
-    "crowded": (SessionFull, "Session {id} has the maximum number of participants.", ""),
-    "stranger": (NotParticipant, "{detail!r} is not a participant of session {id}.", "name"),
-    "absent": (NotParticipant, "{detail!r} is not a participant of session {id}.", "name"),
+    "busy": ("session-full", "{detail!r} takes part in 1,000 sessions already.", "name"),
+    "crowded": ("session-full", "Session {id} has the maximum number of participants.", ""),
+    "stranger": ("not-participant", "{detail!r} is not a participant of session {id}.", "name"),
+    "absent": ("not-participant", "{detail!r} is not a participant of session {id}.", "name"),
     "not-yours": (
-        NotYourTurn,
+        "not-your-turn",
         "Session {id} has a fixed order, and it is the turn of {detail!r}.",
         "next",
     ),
     "conflict": (
-        Conflict,
+        "conflict",
         "Session {id} has a new turn: its last turn is {detail}. Read it, and try again.",
         "turn",
     ),
-    "full": (SessionFull, "Session {id} has reached its limit of {detail}: close it.", ""),
+    "full": ("session-full", "Session {id} has reached its limit of {detail}: close it.", ""),
 }
-"""Errors for the replies of scripts: class, message, and the name of the fact for the detail."""
+"""Errors for the replies of scripts: code, message, and the name of the fact for the detail."""
 
 
 def _check_reply(session_id: str, outcome: str, detail: str) -> None:
     """Raise the error for a reply, unless it is ok."""
     if outcome == "ok":
         return
-    kind, words, fact = _ERRORS[outcome]
+    code, words, fact = _ERRORS[outcome]
     facts = {"id": session_id} | ({fact: detail} if fact else {})
-    raise kind(words.format(id=session_id, detail=detail), **facts)
+    raise from_code(code, words.format(id=session_id, detail=detail), **facts)

@@ -17,21 +17,19 @@ from coordq.errors import (
     AskFailed,
     CoordqError,
     GroupNotFound,
-    HopLimitExceeded,
     InvalidTime,
     QuestionCycle,
     RedisUnreachable,
     Refused,
     WaitTimeout,
+    from_code,
 )
 from coordq.ids import new_id
 from coordq.work.options import to_seconds
 
 TOPIC: Final = "topic:"
-PROPAGATED_ERRORS: Final[dict[str, type[CoordqError]]] = {
-    error.code: error for error in (QuestionCycle, HopLimitExceeded)
-}
-"""Errors that an asker raises as they are, so that no handler on the way back is retried."""
+PROPAGATED_ERRORS: Final = ("question-cycle", "hop-limit-exceeded")
+"""Codes of errors that an asker raises as they are, so that no handler on the way is retried."""
 CHECK_MIN_S: Final = 0.1
 CHECK_MAX_S: Final = 1.0
 
@@ -171,10 +169,10 @@ class ReplyCollector:
     def _failed(self, reply: Reply) -> CoordqError:
         error = reply.body if isinstance(reply.body, dict) else {}
         text = str(error.get("message") or reply.body)
-        kind = PROPAGATED_ERRORS.get(str(error.get("code")))
-        if kind is None:
-            kind, text = AskFailed, f"{reply.sender} answered with an error: {text}"
-        return kind(text, error=reply.body, by=reply.sender)
+        code = str(error.get("code"))
+        if code not in PROPAGATED_ERRORS:
+            code, text = AskFailed.code, f"{reply.sender} answered with an error: {text}"
+        return from_code(code, text, error=reply.body, by=reply.sender)
 
     def too_late(self) -> WaitTimeout:
         """Makes the error for an answer that did not come in time."""

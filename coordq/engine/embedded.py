@@ -31,7 +31,7 @@ from coordq.engine import embedded_data_dir as data_dir
 from coordq.engine import embedded_watchdog
 from coordq.engine.embedded_start import start
 from coordq.engine.redis_binary import RedisBinary, find_binary
-from coordq.errors import EmbeddedServerFailed
+from coordq.errors import EmbeddedServerFailed, is_error
 
 __all__ = ["RedisBinary", "ServerHandle", "attach", "ensure", "find_binary"]
 
@@ -137,9 +137,9 @@ def _join_or_start(directory: Path, timeout: float) -> _RunningServer:
         while (running := _try_once(directory, timeout)) is None:
             if monotonic() > deadline:
                 break
-    except EmbeddedServerFailed:
-        raise
     except OSError as error:
+        if is_error(error, "embedded-server-failed"):
+            raise
         raise data_dir.unusable(directory, error) from error
     if running is None:
         raise _restart_loop_error(directory, timeout)

@@ -24,7 +24,7 @@ from typing import Final
 from coordq import settings
 from coordq.engine.embedded_watchdog import SERVER, SOCKET
 from coordq.engine.redis_binary import OLDEST, Version
-from coordq.errors import EmbeddedServerFailed
+from coordq.errors import EmbeddedServerFailed, is_error
 
 LOG: Final = "redis.log"
 VERSION: Final = "version"
@@ -74,9 +74,9 @@ def prepare(path: Path) -> Path:
         status = directory.stat()
         if status.st_uid == os.geteuid() and status.st_mode & _OTHERS:
             _tighten(directory)
-    except EmbeddedServerFailed:
-        raise
     except (OSError, ValueError, RuntimeError) as error:
+        if is_error(error, "embedded-server-failed"):
+            raise
         raise unusable(path, error) from error
     if status.st_uid != os.geteuid():
         raise EmbeddedServerFailed(

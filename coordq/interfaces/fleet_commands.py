@@ -96,7 +96,4 @@ def _fleet_ended(name: str) -> FleetNotFound:
 
 def _error(answer: dict[str, Any]) -> CoordqError:
     """The error that the fleet answered."""
-    classes = (one for one in vars(errors).values() if hasattr(one, "code"))
-    matching = (one for one in classes if one.code == answer.get("code"))
-    error: CoordqError = next(matching, CoordqError)(str(answer.get("message")))
-    return error
+    return errors.from_code(str(answer.get("code", CoordqError.code)), str(answer.get("message")))

@@ -8,6 +8,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
+from coordq.errors import CoordqError
 from coordq.work.handlers.control_exceptions import ControlException
 
 MESSAGE_MAX: Final = 2_000
@@ -30,9 +31,13 @@ class Cancelled(Exception):
 
 
 def error_body(error: BaseException, reason: str) -> bytes:
-    """An exception as bounded JSON: {"type", "message", "traceback", "reason"}."""
+    """An exception as bounded JSON: {"type", "message", "traceback", "reason"}.
+
+    An error of coordq also has its "code".
+    """
     body = {
         "type": type(error).__name__,
+        **({"code": _plain(str(error.code))} if isinstance(error, CoordqError) else {}),
         "message": _clean(_message(error))[:MESSAGE_MAX],
         "traceback": _clean(_trace(error)),
         "reason": _plain(reason),

@@ -143,4 +143,4 @@ def test_a_task_may_not_follow_another(sharded: Client) -> None:
     handle = watch.enqueue(sharded)
     run_burst(sharded, local)
 
-    assert handle.get().error["type"] == "BlockingWait"
+    assert handle.get().error["code"] == "blocking-wait"

@@ -49,12 +49,13 @@ ATTACH_AS_NOBODY = """
 import os, sys
 from pathlib import Path
 from coordq.engine.embedded import attach
-from coordq.errors import EmbeddedServerFailed
+from coordq.errors import RedisUnreachable
 if os.geteuid() == 0:
     os.setuid(65534)
 try:
     attach(Path(sys.argv[1]))
-except EmbeddedServerFailed as error:
+except RedisUnreachable as error:
+    assert error.code == "embedded-server-failed"
     print(error)
 """
 

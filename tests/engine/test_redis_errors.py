@@ -16,6 +16,7 @@ from coordq.errors import (
     RedisUnreachable,
     ScriptError,
     UnrecognizedData,
+    is_error,
 )
 
 SCRIPT = "work/claim"
@@ -73,11 +74,13 @@ def test_a_transient_error_is_retried(error: Exception, *, moved: bool) -> None:
         (redis.ResponseError("user_script:401: attempt to index a nil value"), ScriptError),
     ],
 )
-def test_a_permanent_error_is_raised_at_once(error: Exception, kind: type[CoordqError]) -> None:
+def test_a_permanent_error_is_raised_at_once(
+    error: Exception, kind: str | type[CoordqError]
+) -> None:
     """Trying again would not help; the message names the script."""
     translated = translate(error, SCRIPT)
 
-    assert isinstance(translated, kind)
+    assert is_error(translated, kind)
     assert str(translated).endswith((".", "value"))
 
 

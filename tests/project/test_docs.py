@@ -14,7 +14,6 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import click
 import pytest
@@ -26,7 +25,6 @@ from coordq.engine import agent_keys, bus_keys, keys, plan_keys
 from coordq.engine.memory import memory_keys
 from coordq.engine.verdicts import verdict_keys
 from coordq.interfaces.cli.root import SECTIONS, cli
-from coordq.work.handlers import type_codec
 from coordq.work.task import NEXT, TERMINAL
 from tests.lua_keys import LUA_KEYS
 
@@ -61,8 +59,6 @@ INTERNAL = {
     "client.tasks.close",
 }
 """Methods that only coordq itself calls."""
-ERROR_MODULES = {errors.__name__, type_codec.__name__}
-"""The modules that define errors."""
 
 
 def blocks(language: str, text: str = README) -> list[str]:
@@ -356,20 +352,19 @@ def key_table() -> str:
 
 
 def error_table() -> str:
-    """Every error, parents before children."""
+    """Every code: that of a class, then the others that it is raised with, then its subclasses."""
 
-    def below(kind: type[errors.CoordqError], depth: int) -> Iterator[str]:
+    def rows(kind: type[errors.CoordqError]) -> Iterator[str]:
+        listed = {kind.code: kind.__doc__, **errors.CODES.get(kind, {})}
+        for code, meaning in listed.items():
+            exit_code = kind("", code=code).exit_code
+            yield f"| `{code}` | `{kind.__name__}` | {exit_code} | {first_line(meaning)} |"
         for child in sorted(kind.__subclasses__(), key=lambda one: one.__name__):
-            if child.__module__ in ERROR_MODULES:
-                indent = "&nbsp;&nbsp;" * depth
-                summary = first_line(child.__doc__)
-                name = f"{indent}`{child.__name__}`"
-                yield f"| `{child.code}` | {name} | {child.exit_code} | {summary} |"
-                yield from below(child, depth + 1)
+            if child.__module__ == errors.__name__:
+                yield from rows(child)
 
-    return "\n".join(
-        ["| code | error | exit | means |", "|---|---|---|---|", *below(errors.CoordqError, 0)]
-    )
+    head = ["| code | class | exit | means |", "|---|---|---|---|"]
+    return "\n".join([*head, *rows(errors.CoordqError)])
 
 
 def script_table() -> str:
@@ -416,15 +411,3 @@ def test_generated_tables_are_current(name: str) -> None:
         return
 
     assert fresh == text, f"{name} is out of date: run REWRITE=1 pytest {Path(__file__).name}"
-
-
-def test_every_error_code_is_unique() -> None:
-    """A code stands for one thing, and lists of errors are complete."""
-    kinds: list[Any] = [
-        kind for _, kind in inspect.getmembers(errors, inspect.isclass) if hasattr(kind, "code")
-    ]
-
-    assert len({kind.code for kind in kinds}) == len(kinds)
-    for kind in kinds[1:]:
-        assert kind.__doc__, kind.__name__
-        assert f"`{kind.code}`" in ALL_WORDS or kind is errors.CoordqError

@@ -25,16 +25,16 @@ from coordq.engine.call import blocking
 from coordq.errors import (
     Conflict,
     CoordqError,
-    DependencyCycle,
-    FlowEnded,
     InvalidName,
     InvalidOption,
     QueueFull,
     RedisFull,
     RedisUnreachable,
+    Refused,
     StaleClaim,
     TooFewAnswers,
     UnrecognizedData,
+    is_error,
 )
 from coordq.ids import shard_of
 from coordq.json_fields import read_json
@@ -78,15 +78,7 @@ FULL_DELAY_MS: Final = 1000
 MARKERS_MAX: Final = 500
 ROUNDS_MAX: Final = 100
 """Claims on one shard that may give nothing to return, before the next shard has its turn."""
-_FINAL_ERRORS: Final = (
-    *READ_ERRORS,
-    UnrecognizedData,
-    TooFewAnswers,
-    FlowEnded,
-    Conflict,
-    DependencyCycle,
-    StaleClaim,
-)
+_FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict, StaleClaim)
 """Errors of one task, which no retry repairs."""
 
 
@@ -225,7 +217,9 @@ def _prepare(namespace: str, granted: Claim) -> Operation[Claim | None]:
         kind, body = "succeeded", dump_result(ready, (yield from _run_flow_step(ready)))
     except (RedisFull, QueueFull):
         kind, body, delay_ms = "snooze", b"", FULL_DELAY_MS
-    except _FINAL_ERRORS as error:
+    except (*_FINAL_ERRORS, Refused) as error:
+        if not is_error(error, *_FINAL_ERRORS, "flow-ended", "dependency-cycle"):
+            raise
         reason = error.code if isinstance(error, CoordqError) else UnrecognizedData.code
         kind, body = "failed", error_body(error, reason)
     outcome = TaskOutcome(kind, granted.id, granted.fence, body, delay_ms)

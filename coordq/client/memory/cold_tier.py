@@ -109,7 +109,7 @@ class ColdTier:
             yield from self.blocking(search.collect, [store])
         except (ColdStoreUnreachable, WrongColdStore) as error:
             advice = "Meanwhile a search of the tiers hot and warm works."
-            raise type(error)(f"{error} {advice}", **error.facts) from None
+            raise type(error)(f"{error} {advice}", code=error.code, **error.facts) from None
         if search.embedder not in {"", self._announced_embedder}:
             with suppress(Refused):
                 yield self.command("HSET", memory_keys.memory_totals, "embedder", search.embedder)

@@ -21,6 +21,7 @@ from coordq.errors import (
     InvalidSigningKey,
     JudgeNotFound,
     TooFewJudges,
+    is_error,
 )
 from coordq.json_fields import JSONFields
 from coordq.names import check_name
@@ -241,9 +242,9 @@ class JudgeList(JSONFields):
         try:
             judge_list = cls(**_list_fields(read_document(data)))
             judge_list.check_signature(operator_public_key)
-        except (InvalidJudgeList, InvalidSetting):
-            raise
         except ValueError as error:
+            if is_error(error, "invalid-judge-list", InvalidSetting):
+                raise
             raise InvalidJudgeList(
                 f"The list of judges cannot be read: {str(error).rstrip('.')}. "
                 "Get it again from your operator."

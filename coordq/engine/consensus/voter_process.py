@@ -24,7 +24,7 @@ from coordq.clock import monotonic
 from coordq.engine import embedded_data_dir as data_dir
 from coordq.engine.embedded_watchdog import open_lock, try_lock
 from coordq.engine.redis_binary import find_binary
-from coordq.errors import EmbeddedServerFailed, InvalidSetting, VoterFailed
+from coordq.errors import InvalidSetting, VoterFailed, is_error
 
 LOCK: Final = "voter.lock"
 START_TIMEOUT_S: Final = 120.0
@@ -101,9 +101,9 @@ class VoterProcess:
                 self._wait_until_ready()
                 data_dir.record_version(self.directory, binary.version)
                 self._running.push(running.pop_all())
-        except EmbeddedServerFailed as error:
-            raise self._failed(f"has no server program: {error}") from error
         except OSError as error:
+            if is_error(error, "embedded-server-failed"):
+                raise self._failed(f"has no server program: {error}") from error
             raise self._failed(f"cannot start: {error}. Correct that and try again.") from error
 
     def stop(self) -> None:

@@ -25,13 +25,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from coordq.errors import (
-    BlockingWait,
-    HopLimitExceeded,
+    CoordqError,
     InvalidArguments,
     InvalidLimit,
     PayloadTooLarge,
-    QuestionCycle,
-    SpawnKeyReused,
+    is_error,
 )
 from coordq.json_fields import read_json
 from coordq.work.finish import TaskOutcome
@@ -159,25 +157,21 @@ def _final_reason(error: BaseException) -> str:
         return "result-count"
     if isinstance(error, TotalTimeoutExceeded):
         return "deadline"
-    if isinstance(error, _TooLarge):
+    if is_error(error, "result-too-large"):
         return "result-too-large"
-    if isinstance(
-        error,
-        BlockingWait | SpawnKeyReused | QuestionCycle | HopLimitExceeded,
+    if isinstance(error, CoordqError) and is_error(
+        error, "blocking-wait", "spawn-key-reused", "question-cycle", "hop-limit-exceeded"
     ):
         return error.code
     return ""
 
 
-class _TooLarge(PayloadTooLarge):
-    """A result over the size limit."""
-
-
 def too_large(task: str, size: int, most: int) -> PayloadTooLarge:
     """The error for a result of `size` bytes where `most` are allowed."""
-    return _TooLarge(
+    return PayloadTooLarge(
         f"task {task!r} returned {size:,} bytes of JSON; {most:,} are allowed. Store the data"
         " elsewhere and return where it is.",
+        code="result-too-large",
         size=size,
     )
 

@@ -26,7 +26,7 @@ from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, DedicatedConnection
-from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, ScriptError
+from coordq.errors import CoordqError, InvalidArguments, PayloadTooLarge, is_error
 from coordq.runtime.executor.claim_filter import ClaimFilter
 from coordq.runtime.executor.slots import ActiveClaim, Slots
 from coordq.runtime.executor.task_runner import TaskRunner
@@ -397,14 +397,15 @@ class TaskConsumer:
         while True:
             try:
                 await connection.run(finish(self.shard, [outcome]))
-            except (ScriptError, InvalidArguments, PayloadTooLarge) as error:
+            except CoordqError as error:
+                if not is_error(error, "script-error", InvalidArguments, PayloadTooLarge):
+                    await self._refusals.pause("finishing", error)
+                    continue
                 if outcome.kind == "failed":
                     _log.exception("the outcome of task %s cannot be reported", outcome.id)
                     return
                 body = error_body(error, "unreportable")
                 outcome = TaskOutcome("failed", outcome.id, outcome.fence, body)
-            except CoordqError as error:
-                await self._refusals.pause("finishing", error)
             else:
                 return
 

@@ -8,7 +8,7 @@ from typing import ClassVar, Final
 
 from coordq.client.memory.at_work.recorder_settings import get_settings
 from coordq.client.operations.run_operation import run_operation_async
-from coordq.errors import PlanNotFound
+from coordq.errors import is_error
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.stored_data import READ_ERRORS, count_or_zero, log_unreadable
@@ -47,10 +47,9 @@ class PlanSnapshotter(LeaderService):
             try:
                 loading = load(term.engine.namespace, term.shards, name)
                 entry = await asyncio.to_thread(await run_operation_async(term.engine, loading))
-            except PlanNotFound:
-                continue
-            except READ_ERRORS as error:
-                log_unreadable("plan", name, error)
+            except READ_ERRORS as error:  # NotFound is one of them
+                if not is_error(error, "plan-not-found"):
+                    log_unreadable("plan", name, error)
                 continue
             await term.run(record(term.epoch, "plans", (cursor, cursor), (), [entry]))
             self.counts["snapshots"] += 1

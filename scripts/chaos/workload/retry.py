@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from coordq.errors import CoordqError, InvalidInput, SessionNotFound
+from coordq.errors import CoordqError, InvalidInput, is_error
 
 T = TypeVar("T")
 RETRY_S: Final = 0.2
@@ -21,8 +21,8 @@ def retry_until_accepted(attempt: Callable[[], T]) -> T:
     while True:
         try:
             return attempt()
-        except (InvalidInput, SessionNotFound):
-            raise
         except CoordqError as error:
+            if is_error(error, InvalidInput, "session-not-found"):
+                raise
             sys.stderr.write(f"{error.code}: {error}\n")
             time.sleep(RETRY_S)

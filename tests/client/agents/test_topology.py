@@ -13,6 +13,7 @@ from coordq.client.client import Client
 from coordq.errors import Conflict, InvalidOption, InvalidTopology, TopologyNotFound
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.store import set_topology
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 
@@ -87,7 +88,7 @@ def test_a_refused_change_has_no_effect(client: Client) -> None:
         (lambda: client.topology.restore(1, expected_version=-1), InvalidOption),
         (lambda: client.topology.plan("torus", ["a"]), InvalidTopology),
     ):
-        with pytest.raises(kind):
+        with raises_code(kind):
             refused()
 
     assert client.topology.get().version == 1

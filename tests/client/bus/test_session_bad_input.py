@@ -18,6 +18,7 @@ from coordq.errors import (
 )
 from coordq.ids import new_id
 from tests.client.bus.mailbox_helpers import NAMES, open_session, three_mailboxes
+from tests.raising import raises_code
 
 pytestmark = pytest.mark.live
 
@@ -31,7 +32,7 @@ def client(redis_url: str, namespace: str) -> Iterator[Client]:
 
 Sessions = dict[str, Session]
 Mistake = Callable[[Client, Sessions], object]
-BAD: dict[str, tuple[Mistake, type[CoordqError]]] = {
+BAD: dict[str, tuple[Mistake, str | type[CoordqError]]] = {
     "an unknown agent": (
         lambda c, _t: c.sessions.open("a", participants=["nobody"]),
         AgentNotFound,
@@ -83,7 +84,7 @@ def test_mistakes_get_an_error_with_a_code(client: Client, how: str) -> None:
     mistake, kind = BAD[how]
     sessions = open_session(client, max_turns=2, max_participants=3, max_bytes=2_000)
 
-    with pytest.raises(kind) as caught:
+    with raises_code(kind) as caught:
         mistake(client, sessions)
 
     assert caught.value.code != "coordq-error"

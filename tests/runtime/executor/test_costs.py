@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import InvalidLimit
 from coordq.runtime.executor.loader import load
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.control_exceptions import RateLimited
@@ -69,7 +68,7 @@ def test_invalid_cost_fails_the_run() -> None:
 
     done = end_of(costly)
 
-    assert error_of(done)["type"] == InvalidLimit.__name__
+    assert error_of(done)["code"] == "invalid-limit"
     assert done.units is None
 
 
@@ -114,7 +113,7 @@ def test_key_that_is_too_long_ends_as_a_dead_letter() -> None:
 
     done = end_of(call)
 
-    assert (done.kind, error_of(done)["type"]) == ("failed", "InvalidLimit")
+    assert (done.kind, error_of(done)["code"]) == ("failed", "invalid-limit")
 
 
 def test_rate_limited_handler_without_limits_delays_only_its_task() -> None:

@@ -123,7 +123,7 @@ def test_durable_features_are_refused_in_a_batch(
 
     outcomes = executed(agent, steps)
 
-    assert [error_of(one)["type"] for one in outcomes] == ["NoDurableContext"] * 2
+    assert [error_of(one)["code"] for one in outcomes] == ["no-durable-context"] * 2
     (error,) = raised
     assert error.code == "no-durable-context"
     assert "a batch is one run for many tasks" in str(error)
@@ -139,4 +139,4 @@ def test_durable_features_are_refused_in_a_sync_batch() -> None:
 
     outcome = executed(agent, lambda executor: executor.run(claim_of("embed", text="a")))
 
-    assert error_of(outcome)["type"] == "NoDurableContext"
+    assert error_of(outcome)["code"] == "no-durable-context"

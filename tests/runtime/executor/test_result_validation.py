@@ -111,7 +111,7 @@ def test_result_that_is_always_rejected_ends_as_a_dead_letter(client: Client, pa
     with pytest.raises(TaskFailed, match="write: turn 3") as failed:
         handle.result(timeout=60)
 
-    assert failed.value.error["type"] == "ResultRejected"
+    assert failed.value.error["code"] == "result-rejected"
     assert failed.value.reason == "rejected"
     assert len(turns(pair)) == 3
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.live
 
 AGENTS = """
     from coordq import Agent, Context, Retry
-    from coordq.errors import AskFailed, QuestionCycle
+    from coordq.errors import AskFailed
 
     def make(name, *patterns, **options):
         agent = Agent(name)
@@ -34,7 +34,9 @@ AGENTS = """
         def cross(ctx: Context, body):
             try:
                 ctx.session.say(ctx.session.ask(body[name], [], timeout=600), to=["me"])
-            except QuestionCycle as error:
+            except AskFailed as error:
+                if error.code != "question-cycle":
+                    raise
                 ctx.session.say(str(error), to=["me"])
 
         @agent.on(kind="ping")
@@ -104,7 +106,9 @@ AGENTS = """
     async def asks_back(ctx: Context, kind: str) -> str:
         try:
             return await ctx.ask("ada", None, kind=kind, timeout=600)
-        except QuestionCycle as error:
+        except AskFailed as error:
+            if error.code != "question-cycle":
+                raise
             return str(error)
 
     @ada.on(kind="insist")

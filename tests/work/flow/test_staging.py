@@ -24,6 +24,7 @@ from coordq.work.flow import store
 from coordq.work.flow.plan import Edge, FlowPlan, PlannedStep
 from coordq.work.flow.status.cleanup import cleanup
 from coordq.work.flow.status.queries import get_graph_page
+from tests.raising import raises_code
 from tests.work.flow.test_concurrency import end_and_claim, run, run_together
 from tests.work.flow_client import FlowClient, after, step
 from tests.work.shard_client import ShardClient
@@ -132,7 +133,7 @@ def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
     flows.finish(held["over"])
     before = flows.fields(submitted)
     steps = many_steps(after(waits))
-    refused: list[tuple[list[Call[None]], type[Exception]]] = [
+    refused: list[tuple[list[Call[None]], str | type[Exception]]] = [
         (add_calls(submitted, many_steps(), (over, after(open_))), Conflict),
         (add_calls(submitted, many_steps(Edge(new_id()))), TaskNotFound),
         (
@@ -146,7 +147,7 @@ def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
     refused.append((add_calls(submitted, late, *[(open_, after(each)) for each in late]), Conflict))
 
     for staged, wrong in refused:
-        with pytest.raises(wrong):
+        with raises_code(wrong):
             run_all(flows, staged)
 
     assert flows.fields(submitted) == before

@@ -19,6 +19,7 @@ from coordq.errors import InvalidArguments, InvalidOption, InvalidTime, Unrecogn
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.backoff import Backoff
 from coordq.work.handlers.context import Context
+from tests.raising import raises_code
 
 
 @dataclass
@@ -162,10 +163,10 @@ def test_bad_arguments_are_refused_before_anything_is_sent(client: Client, names
     ],
 )
 def test_bad_options_are_refused_where_they_are_given(
-    changes: dict[str, Any], error: type[Exception]
+    changes: dict[str, Any], error: str | type[Exception]
 ) -> None:
     """The call may be in another file."""
-    with pytest.raises(error):
+    with raises_code(error):
         add.options(**changes)
 
 

@@ -11,6 +11,7 @@ from coordq.errors import Conflict, InvalidInput, InvalidName, PayloadTooLarge
 from coordq.work.approvals_and_signals import SignalResult, send_signal
 from coordq.work.claim import Claim
 from coordq.work.flow.flow import Flow
+from tests.raising import raises_code
 from tests.work.flow_client import FlowClient
 from tests.work.shard_client import ShardClient
 from tests.work.wait_helpers import send_signal_page, suspend, wait, wait_result
@@ -95,10 +96,10 @@ def test_a_repeated_signal_reaches_a_task_once(shard: ShardClient) -> None:
     ],
 )
 def test_an_invalid_signal_is_refused(
-    name: Any, how: dict[str, Any], error: type[Exception]
+    name: Any, how: dict[str, Any], error: str | type[Exception]
 ) -> None:
     """Nothing is sent."""
-    with pytest.raises(error):
+    with raises_code(error):
         send_signal(0, name, how.pop("value", None), nonce="n", **how)
 
 

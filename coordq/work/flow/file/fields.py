@@ -86,7 +86,7 @@ class FieldReader:
                 raise
             where = ": ".join(filter(None, (str(self.path), place)))
             facts = {**error.facts, "file": str(self.path)}
-            raise type(error)(f"{where}: {error.message}", **facts) from error
+            raise type(error)(f"{where}: {error.message}", code=error.code, **facts) from error
 
     def refuse(self, place: str, why: str) -> NoReturn:
         """Raise InvalidFlow about a place in the file."""
