@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import ContextVar, copy_context
 from typing import Any, Final
 
-from coordq.errors import BlockingWait
+from coordq.errors import CoordqError
 
 refused_namespace: Final[ContextVar[str | None]] = ContextVar("refused_namespace", default=None)
 """The namespace whose tasks the caller runs; "" allows all waits."""
@@ -73,7 +73,7 @@ def waiting(queue: str = "") -> Iterator[None]:
 
 @contextmanager
 def allow_blocking_waits() -> Iterator[None]:
-    """Lets a task wait with a client's `run` and `result`, which otherwise raise BlockingWait.
+    """Lets a task wait with a client's `run` and `result`, which otherwise raise CoordqError.
 
     The task counts towards its limits while it waits, and only tasks with other names get its slot.
     That is safe only if the awaited work needs neither. Prefer `ctx.wait_for`.
@@ -86,12 +86,13 @@ def allow_blocking_waits() -> Iterator[None]:
 
 
 def check_may_wait(namespace: str, noun: str, subject: str) -> None:
-    """Raise BlockingWait if the caller is a task of `namespace`. noun: task or flow."""
+    """Raise CoordqError if the caller is a task of `namespace`. noun: task or flow."""
     refused = refused_namespace.get()
     if namespace == refused or (refused is None and namespace in served_namespaces):
         instead = "ids of the flow's last steps" if noun == "flow" else "id from ctx.spawn(...)"
-        raise BlockingWait(
+        raise CoordqError(
             f"A task may not block on {noun} {subject}: it holds a slot that the {noun} may need. "
             f"Call ctx.wait_for with the {instead}, which frees the slot. If only other workers "
-            f"run the {noun}, you may wait inside `with coordq.allow_blocking_waits():`."
+            f"run the {noun}, you may wait inside `with coordq.allow_blocking_waits():`.",
+            code="blocking-wait",
         )

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from uuid import uuid4
 
 from coordq.clock import now_ms
-from coordq.errors import InvalidMessage, InvalidName
+from coordq.errors import InvalidInput
 
 ENTRIES_MAX: Final = 64
 """Predecessors that a clock names; the latest are kept."""
@@ -224,14 +224,16 @@ class CausalContext:
     publisher that it knows of. False saves these bytes; the order of delivery is the same.
 
     It remembers the latest message of up to 64 channels and publishers, in up to 4 KiB, and drops
-    the oldest first: the next message may then arrive before these. Raises InvalidName.
+    the oldest first: the next message may then arrive before these. Raises InvalidInput
+    (invalid-name).
     """
 
     def __init__(self, name: str = "publisher", *, comparable: bool = True) -> None:
         if not isinstance(name, str) or _NAME.match(name) is None:
-            raise InvalidName(
+            raise InvalidInput(
                 f"publisher name {str(name)[:60]!r} is not allowed: use 1 to {NAME_MAX} of "
                 "letters, digits, '_', ':' and '-', starting with a letter, digit or '_'.",
+                code="invalid-name",
                 kind="publisher",
                 name=name,
             )
@@ -263,11 +265,14 @@ class CausalContext:
         """Note that these messages were read: later messages come after them.
 
         Messages that were published without a clock are in no causal order, and change nothing.
-        Raises InvalidMessage.
+        Raises InvalidInput (invalid-message).
         """
         for message in messages:
             if not hasattr(message, "clock"):
-                raise InvalidMessage(f"{message!r:.60} is not a message: pass `delivery.message`.")
+                raise InvalidInput(
+                    f"{message!r:.60} is not a message: pass `delivery.message`.",
+                    code="invalid-message",
+                )
         with self._lock:
             for message in messages:
                 if message.clock is not None:

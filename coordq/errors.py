@@ -58,20 +58,8 @@ class InvalidInput(CoordqError, ValueError):
     exit_code = 2
 
 
-class InvalidURL(InvalidInput):
-    """A Redis URL cannot be parsed. Correct it, or unset COORDQ_URL for the embedded server."""
-
-
 class InvalidSetting(InvalidInput):
     """An environment variable or an option has an unusable value. Correct or unset it."""
-
-
-class NoConsensusStore(InvalidSetting):
-    """No consensus store is configured. Run `coordq consensus dev`, and set COORDQ_CONSENSUS."""
-
-
-class InvalidName(InvalidInput):
-    """A name does not match its pattern. Use the characters that the message lists."""
 
 
 class InvalidArguments(InvalidInput):
@@ -82,100 +70,12 @@ class InvalidOption(InvalidInput):
     """An option does not exist, or its value is out of range. Correct it."""
 
 
-class InvalidTime(InvalidOption):
-    """A delay, time or timeout is negative, too long or without a time zone. Correct it."""
-
-
 class PayloadTooLarge(InvalidInput):
     """Arguments or a result exceed the limit (1 MiB). Store the data, and pass a reference."""
 
 
-class InvalidAgent(InvalidInput):
-    """The definition of an agent or task cannot work. Correct it; the message says where."""
-
-
-class InvalidSchedule(InvalidInput):
-    """A cron expression, interval, time zone or policy is invalid. Correct it."""
-
-
-class InvalidFleetFile(InvalidInput):
-    """A fleet file cannot be read, or has an invalid value. Correct the line it names."""
-
-
 class InvalidFlow(InvalidInput):
     """The steps of a flow cannot run. Facts: the path of a cycle, or the step to correct."""
-
-
-class InvalidCondition(InvalidFlow):
-    """A condition cannot be parsed. Correct it. Facts: condition, and the position in it."""
-
-
-class SpawnKeyReused(InvalidInput):
-    """A key of `ctx.spawn` was repeated with other arguments. Use another key. Facts: key, id."""
-
-
-class InvalidTopic(InvalidInput):
-    """A topic, pattern or channel has an invalid name. Correct it."""
-
-
-class InvalidMessage(InvalidInput):
-    """A message body is not JSON, or its header is invalid. Correct it."""
-
-
-class InvalidValue(InvalidInput):
-    """A value or result to be stored is not JSON, or would read back changed. Convert it."""
-
-
-class InvalidMemoryEntry(InvalidInput):
-    """A text, trace or decision for the memory is malformed. Facts: field to correct."""
-
-
-class InvalidLimit(InvalidInput):
-    """A rate, concurrency, budget or weight is invalid. Correct it."""
-
-
-class InvalidSigningKey(InvalidInput):
-    """A signing key is unreadable, open to other users, or the wrong one. Give the right one."""
-
-
-class InvalidJudgeList(InvalidInput):
-    """A list of judges is damaged, forged, outdated or breaks a rule. The message says which."""
-
-
-class InvalidDecision(InvalidInput):
-    """A request for a verdict does not fit the list of judges. Correct it. Facts: list_version."""
-
-
-class InvalidCertificate(InvalidInput):
-    """A certificate does not prove its verdict. Do not act on the verdict."""
-
-    exit_code = 1
-
-
-class InvalidEvidence(InvalidInput):
-    """Evidence does not prove that a judge equivocated. Do not act on it."""
-
-    exit_code = 1
-
-
-class InvalidRoutes(InvalidInput):
-    """Routes or labelled texts have an invalid name, text or threshold. Correct them."""
-
-
-class InvalidTopology(InvalidInput):
-    """A topology of agents breaks a rule. Facts: rule, agents, problems to solve."""
-
-
-class UnsatisfiableRequirements(InvalidInput):
-    """No strategy meets all requirements. Relax one. Facts: possible, what can be had."""
-
-
-class InvalidPlanEdit(InvalidInput):
-    """An edit of a plan has an unknown field, or a value that the field cannot take."""
-
-
-class InvalidBreaker(InvalidInput):
-    """A circuit breaker, retry budget or bulkhead is misconfigured. Facts: field to correct."""
 
 
 class NotFound(CoordqError, LookupError):
@@ -188,76 +88,12 @@ class TaskNotFound(NotFound):
     """No task has this id. Check it; or the task was deleted after its result's retention."""
 
 
-class QueueNotFound(NotFound):
-    """No queue has this name. `coordq queue list` shows those that were used."""
-
-
-class WorkerNotFound(NotFound):
-    """No running worker has this name. `coordq fleet workers list` shows them."""
-
-
 class AgentNotFound(NotFound):
     """No agent has this name, or none meets the requirements. `coordq agent list` shows them."""
 
 
-class JudgeNotFound(NotFound):
-    """No such judge, or no list of judges. `coordq judges list` shows the judges."""
-
-
-class ScheduleNotFound(NotFound):
-    """No schedule has this name. `coordq schedule list` shows them."""
-
-
-class TenantNotFound(NotFound):
-    """No tenant has this name: it has no task and no weight yet."""
-
-
-class FleetNotFound(NotFound):
-    """No fleet or group of this name is running. Start it with `coordq fleet up`."""
-
-
-class PlanNotFound(NotFound):
-    """No plan has this name, or it was deleted. `client.plans.open` creates one."""
-
-
 class FlowNotFound(NotFound):
     """No flow has this id. Check it; or the flow was deleted after its retention."""
-
-
-class LimitNotFound(NotFound):
-    """No limit has this name. `coordq queue limit list` shows them."""
-
-
-class TopologyNotFound(NotFound):
-    """No topology is set, or this version is no longer stored. Set one."""
-
-
-class BreakerNotFound(NotFound):
-    """No circuit breaker has this subject: it has no calls and no settings yet."""
-
-
-class PlanItemNotFound(NotFound):
-    """The plan has no item with this id."""
-
-
-class GroupNotFound(NotFound):
-    """No consumer group has this name. Subscribe first; `coordq bus groups` lists them."""
-
-
-class ChannelNotFound(NotFound):
-    """The channel does not exist, or has been empty for a while. `coordq bus list` shows them."""
-
-
-class MessageNotFound(NotFound):
-    """The message is too old, had no receivers, or was never published. Check its id."""
-
-
-class MemoryEntryNotFound(NotFound):
-    """No memory entry has this id. Check it; or the entry was forgotten, or has expired."""
-
-
-class LogTrimmed(NotFound):
-    """The entries were trimmed from the log. Start from a snapshot. Facts: trimmed_index."""
 
 
 class NoRoute(NotFound):
@@ -267,18 +103,10 @@ class NoRoute(NotFound):
     """
 
 
-class SessionNotFound(NotFound):
-    """No session has this id. Check it; or the session was deleted after its retention."""
-
-
 class RedisUnreachable(CoordqError, ConnectionError):
     """Redis did not answer in time. Check that it runs, and its URL."""
 
     exit_code = 4
-
-
-class EmbeddedServerFailed(RedisUnreachable):
-    """The embedded Redis did not start. The message has its last output and its log."""
 
 
 class VoterFailed(CoordqError):
@@ -315,14 +143,6 @@ class UnsafeServer(CoordqError):
     exit_code = 5
 
 
-class ServerTooOld(UnsafeServer):
-    """The server is older than Redis 6.2. Upgrade it, or use the embedded server."""
-
-
-class EvictionEnabled(UnsafeServer):
-    """The server deletes keys when full. Set maxmemory-policy to noeviction."""
-
-
 class SchemaMismatch(UnsafeServer):
     """The namespace has data of another key space or layout. Choose another namespace."""
 
@@ -353,32 +173,8 @@ class ChannelFull(Refused):
     """The channel has too many unacknowledged messages. Try again later. Facts: channel, ids."""
 
 
-class TooFewJudges(Refused):
-    """Fewer than 3f+1 judges are, or would be left, on the list. Admit more judges."""
-
-
-class MemoryFull(Refused):
-    """A tier of the memory is full. Forget entries, or check the cold store. Facts: tier."""
-
-
-class LogFull(Refused):
-    """A log holds a million batches. Trim it."""
-
-
 class DuplicateTask(Refused):
     """Another task holds this unique key. Use that task, or wait for its end."""
-
-
-class FlowEnded(Refused):
-    """A flow that has ended takes no more tasks. Submit a new one. Facts: id, state."""
-
-
-class DependencyCycle(Refused):
-    """Tasks would wait for each other for ever. Remove an edge of the path. Facts: path."""
-
-
-class NoDurableContext(Refused):
-    """Only the run of a single task can store or wait, and not this one. Facts: what."""
 
 
 class Conflict(Refused):
@@ -391,26 +187,6 @@ class BreakerOpen(Refused):
 
 class BulkheadFull(Refused):
     """Too many calls to a subject are running in this process. Try again. Facts: subject."""
-
-
-class SessionClosed(Refused):
-    """The session is closed. Open a new one. Facts: id, why."""
-
-
-class SessionFull(Refused):
-    """The session has reached its limit of turns, bytes or participants. Facts: id."""
-
-
-class NotParticipant(Refused):
-    """A speaker or recipient is not in the session. Let them join first. Facts: id, name."""
-
-
-class TopologyDenied(Refused):
-    """The topology does not allow this message. Facts: sender, receiver, version."""
-
-
-class NotYourTurn(Refused):
-    """It is another participant's turn. Wait for yours. Facts: id, next."""
 
 
 class StaleClaim(Refused):
@@ -437,24 +213,12 @@ class UnrecognizedData(CoordqError):
     """A key holds data that coordq did not write. Move it away, or use another namespace."""
 
 
-class ScriptMissing(CoordqError):
-    """A Lua script is missing from the installation. Reinstall coordq."""
-
-
-class ScriptError(CoordqError):
-    """A Lua script was called wrongly, or failed. This is a bug: please report it."""
-
-
 class WaitTimeout(CoordqError, TimeoutError):
     """The result did not arrive in time. The task continues; wait again."""
 
 
 class ClientClosed(CoordqError):
     """The client was closed before or during the call. Connect again."""
-
-
-class BlockingWait(CoordqError):
-    """A task tried to block on a task or flow that may need its slot. Use `ctx.wait_for`."""
 
 
 class TaskFailed(CoordqError):
@@ -467,18 +231,6 @@ class AskFailed(CoordqError):
 
 class AnswerRestarted(AskFailed):
     """A retry gave a different answer. Use its `parts` instead. Facts: parts, error, by."""
-
-
-class QuestionCycle(AskFailed):
-    """Handlers wait for each other's answers. Let one answer first. Facts: error, by."""
-
-
-class HopLimitExceeded(CoordqError):
-    """Too many messages in a row caused each other. End the exchange, or raise `max_hops`."""
-
-
-class DeliveryIncomplete(CoordqError):
-    """Not all groups have acknowledged a message. See `coordq bus delivery`. Facts: id, missing."""
 
 
 class FlowFailed(CoordqError):
@@ -497,20 +249,12 @@ class WaitExpired(CoordqError):
     """An approval, a signal or tasks did not come before the timeout of a handler's wait."""
 
 
-class ResultRejected(CoordqError):
-    """A second agent rejected the result. Facts: id, by (the checking task), note."""
-
-
 class ApprovalRejected(CoordqError):
     """A person rejected the approval that a handler waits for. Facts: by, note."""
 
 
 class TaskCancelled(CoordqError):
     """The awaited task was cancelled. Enqueue it again if it is still needed."""
-
-
-class InvalidEmbedding(CoordqError):
-    """An embedder did not return one valid vector for each text. Correct it."""
 
 
 class RedisAccessDenied(CoordqError):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from coordq.errors import HopLimitExceeded
+from coordq.errors import CoordqError
 
 MAX_HOPS: Final = 100
 MAX_HOPS_RANGE: Final = (1, 1_000_000)
@@ -18,15 +18,16 @@ def channels_passed(message: Any) -> list[str]:
 
 
 def next_hop(message: Any, to: str, max_hops: int = MAX_HOPS) -> dict[str, Any]:
-    """Fields of the envelope for what a listener sends. Raises HopLimitExceeded.
+    """Fields of the envelope for what a listener sends. Raises CoordqError (hop-limit-exceeded).
 
     message: the one that the listener handles.
     """
     channels = channels_passed(message)
     if message.hops >= max_hops:
-        raise HopLimitExceeded(
+        raise CoordqError(
             f"The limit of {max_hops} hops is reached: {' -> '.join(channels)} -> {to}. Let a "
-            "listener end the exchange, or pass a larger max_hops=."
+            "listener end the exchange, or pass a larger max_hops=.",
+            code="hop-limit-exceeded",
         )
     while len(via := " ".join(channels)) > VIA_MAX:
         del channels[0]

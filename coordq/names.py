@@ -6,7 +6,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from coordq.errors import InvalidInput, InvalidName
+from coordq.errors import InvalidInput
 
 NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,99}\Z")
 NAMESPACE: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}\Z")
@@ -24,8 +24,11 @@ _NAMESPACE_RULE: Final = "use 1 to 32 of a-z, 0-9 and '-', not starting with '-'
 def _checked(kind: str, text: str) -> str:
     pattern, rule = (NAMESPACE, _NAMESPACE_RULE) if kind == "namespace" else (NAME, _RULE)
     if pattern.match(text) is None:
-        raise InvalidName(
-            f"{kind} name {text[:60]!r} is not allowed: {rule}.", kind=kind, name=text
+        raise InvalidInput(
+            f"{kind} name {text[:60]!r} is not allowed: {rule}.",
+            code="invalid-name",
+            kind=kind,
+            name=text,
         )
     return text
 
@@ -33,11 +36,12 @@ def _checked(kind: str, text: str) -> str:
 def check_name(kind: str, text: object) -> str:
     """`text` itself if it is a valid name for a `kind` ("task", "queue", "role", ...).
 
-    Raises InvalidName otherwise.
+    Raises InvalidInput (invalid-name) otherwise.
     """
     if not isinstance(text, str):
-        raise InvalidName(
+        raise InvalidInput(
             f"{kind} name {text!r} is not text but {type(text).__name__}: {_RULE}.",
+            code="invalid-name",
             kind=kind,
             name=text,
         )

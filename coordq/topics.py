@@ -10,7 +10,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from coordq.errors import InvalidTopic
+from coordq.errors import InvalidInput
 
 LENGTH_MAX: Final = 200
 WORDS_MAX: Final = 16
@@ -31,29 +31,35 @@ def _is_valid(shape: re.Pattern[str], text: str) -> bool:
 
 
 def check_topic(topic: object) -> str:
-    """`topic` itself if messages can be published to it. Raises InvalidTopic."""
+    """`topic` itself if messages can be published to it. Raises InvalidInput (invalid-topic)."""
     if not isinstance(topic, str) or not _is_valid(_TOPIC, topic):
         wild = isinstance(topic, str) and "*" in topic
         hint = " Wildcards are for subscriptions." if wild else ""
-        raise InvalidTopic(f"Topic {_quote(topic)} is not allowed: {_RULE}.{hint}", topic=topic)
+        raise InvalidInput(
+            f"Topic {_quote(topic)} is not allowed: {_RULE}.{hint}",
+            code="invalid-topic",
+            topic=topic,
+        )
     if topic.partition(".")[0] in RESERVED:
-        raise InvalidTopic(
+        raise InvalidInput(
             f"Topic {topic!r} is reserved: {', '.join(RESERVED)} are for coordq's events. Begin "
             "with another word.",
+            code="invalid-topic",
             topic=topic,
         )
     return topic
 
 
 def check_pattern(pattern: object) -> str:
-    """`pattern` itself if it is a valid pattern. Raises InvalidTopic.
+    """`pattern` itself if it is a valid pattern. Raises InvalidInput (invalid-topic).
 
     `*` stands for one word, `**` at the end for any number of words, even none.
     """
     if not isinstance(pattern, str) or not _is_valid(_PATTERN, pattern):
-        raise InvalidTopic(
+        raise InvalidInput(
             f"Pattern {_quote(pattern)} is not allowed: {_RULE}; '*' stands for one word, '**' at "
             "the end for any number.",
+            code="invalid-topic",
             topic=pattern,
         )
     return pattern

@@ -51,7 +51,7 @@ def main(words: Sequence[str] | None = None) -> int:
 
 
 def make_router(texts: LabelledSet, options: argparse.Namespace) -> SemanticRouter:
-    """The router to evaluate; options override the file. Raises InvalidRoutes."""
+    """The router to evaluate; options override the file. Raises InvalidInput (invalid-routes)."""
     file = texts.file if options.routes is None else read_routes(options.routes)
     if problem := unknown(texts, set(file.routes)):
         raise problem

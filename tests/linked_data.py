@@ -12,7 +12,7 @@ from coordq.bus import listener_registry as registry
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
 from coordq.client.operations import audit
-from coordq.errors import NotFound, SpawnKeyReused, StaleClaim
+from coordq.errors import NotFound, StaleClaim, suppress_errors
 from coordq.ids import child_id, shard_of
 from coordq.work.claim import Claim
 from coordq.work.enqueue import enqueue
@@ -60,7 +60,7 @@ def _run_other_tasks(shards: ShardedNamespace) -> None:
 def _spawn(shards: ShardedNamespace, parent: Claim, shard: int) -> None:
     child = SpawnRequest("child", {}, str(shard), has_key=True, after=(), options={})
     task_id = child_id(parent.id, child.key, shard)
-    with suppress(SpawnKeyReused, StaleClaim):
+    with suppress_errors("spawn-key-reused", StaleClaim):
         if shard != shard_of(parent.id):
             shards[0].run(announce_spawn(parent.key, child, task_id))
             shards.deliver()

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pydantic_core import from_json, to_json
 
-from coordq.errors import InvalidMessage, PayloadTooLarge
+from coordq.errors import InvalidInput, PayloadTooLarge
 from coordq.number_validation import DIGITS_MAX, has_long_number
 
 BODY_MAX: Final = 1024 * 1024
@@ -24,7 +24,7 @@ _SCALARS: Final = frozenset({str, int, bool, type(None)})
 
 
 def dump(body: Any, *, compress: bool = False) -> bytes:
-    """`body` as compact JSON. Raises InvalidMessage, PayloadTooLarge."""
+    """`body` as compact JSON. Raises InvalidInput (invalid-message), PayloadTooLarge."""
     if type(body) not in _SCALARS and not _is_simple(body):
         _check(body)
     try:
@@ -69,12 +69,12 @@ def _is_simple(body: Any) -> bool:
     return True
 
 
-def _invalid(why: str) -> InvalidMessage:
-    return InvalidMessage(f"The body cannot be sent: {why}.")
+def _invalid(why: str) -> InvalidInput:
+    return InvalidInput(f"The body cannot be sent: {why}.", code="invalid-message")
 
 
 def _check(body: Any) -> None:
-    """Raise InvalidMessage for values that JSON would change or cannot encode."""
+    """Raise InvalidInput (invalid-message) for values that JSON would change or cannot encode."""
     stack, left = [(body, 1)], VALUES_MAX
     while stack:
         item, depth = stack.pop()

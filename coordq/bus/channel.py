@@ -23,12 +23,18 @@ PRIORITIES: Final = {lane: name for name, lane in LANES.items()}
 
 
 def mailbox(agent: object) -> str:
-    """The name of an agent's mailbox, both as a channel and as a group. Raises InvalidName."""
+    """The name of an agent's mailbox, both as a channel and as a group.
+
+    Raises InvalidInput (invalid-name).
+    """
     return f"@{check_name('agent', agent)}"
 
 
 def check_channel(channel: object) -> str:
-    """Return `channel` if it is a valid name of a channel. Raises InvalidTopic, InvalidName."""
+    """Return `channel` if it is a valid name of a channel.
+
+    Raises InvalidInput (invalid-topic, invalid-name).
+    """
     if channel == BROADCAST:
         return BROADCAST
     if isinstance(channel, str) and channel[:1] == "@":
@@ -40,7 +46,7 @@ def check_channel(channel: object) -> str:
 
 
 def check_group(group: object) -> str:
-    """Return `group` if it is a valid name of a group. Raises InvalidName.
+    """Return `group` if it is a valid name of a group. Raises InvalidInput (invalid-name).
 
     `@<agent>` is the group that consumes an agent's mailbox.
     """

@@ -30,7 +30,7 @@ def set_channel_capacity(shard: int, channel: str, *, entries: int, max_bytes: i
 
     entries: 0 restores the default. The exact name has precedence over the longest pattern; `**`
     matches all other channels. Every shard needs all capacities.
-    Raises InvalidTopic, InvalidOption.
+    Raises InvalidInput (invalid-topic), InvalidOption.
     """
     if "*" in channel and channel != "*":
         check_pattern(channel)

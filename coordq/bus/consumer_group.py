@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.bus.channel import PATTERNS_MAX, check_group
 from coordq.engine.call import Call
-from coordq.errors import InvalidOption, InvalidTime
+from coordq.errors import InvalidOption
 from coordq.json_fields import JSONFields
 from coordq.number_validation import is_number, whole
 from coordq.topics import check_pattern, includes_events
@@ -29,9 +29,10 @@ _FIELDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class ConsumerGroup(JSONFields):
-    """A group of consumers that share messages. Raises InvalidName, InvalidTopic, InvalidOption.
+    """A group of consumers that share messages.
 
     The group `@<agent>` also receives the mailbox of the agent, and broadcasts.
+    Raises InvalidInput (invalid-name, invalid-topic), InvalidOption.
     """
 
     name: str
@@ -78,8 +79,10 @@ class ConsumerGroup(JSONFields):
 
 def _check_seconds(option: str, value: object, least: float, most: float) -> None:
     if not is_number(value, least, most):
-        raise InvalidTime(
-            f"{option}={value!r}: give seconds, from {least:g} to {most:g}.", option=option
+        raise InvalidOption(
+            f"{option}={value!r}: give seconds, from {least:g} to {most:g}.",
+            code="invalid-time",
+            option=option,
         )
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from coordq.bus import body as bodies
 from coordq.bus.channel import LANES
 from coordq.causal_clock import CausalClock, CausalRelation, read_clock
-from coordq.errors import InvalidMessage, InvalidTime
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.ids import created_ms, is_id, new_id
 from coordq.json_fields import read_json
 from coordq.names import TRACEPARENT
@@ -86,10 +86,13 @@ class Message(NamedTuple):
 
         It is before if the other's publisher had sent or seen it, directly or through any chain of
         messages. It is unknown if one was published without `causal=`, or if the later one knows of
-        128 publishers that have published since the earlier one. Raises InvalidMessage.
+        128 publishers that have published since the earlier one. Raises InvalidInput
+        (invalid-message).
         """
         if not isinstance(other, Message):
-            raise InvalidMessage(f"{other!r:.60} is not a message: pass `delivery.message`.")
+            raise InvalidInput(
+                f"{other!r:.60} is not a message: pass `delivery.message`.", code="invalid-message"
+            )
         if self.clock is not None and other.clock is not None:
             return self.clock.compare(other.clock)
         return CausalRelation.SAME if self.id == other.id else CausalRelation.UNKNOWN
@@ -152,14 +155,17 @@ def new_template(
     expires: float | timedelta | None = None,
     compress: bool = False,
 ) -> EnvelopeTemplate:
-    """Create a template from the options of `publish`. Raises InvalidMessage, InvalidTime.
+    """Create a template from the options of `publish`.
 
     expires: seconds or a timedelta, after which the message is not delivered any more. compress:
     compress bodies of 4 KiB or more.
+    Raises InvalidInput (invalid-message), InvalidOption (invalid-time).
     """
     lane = LANES.get(priority) if isinstance(priority, str) else None
     if lane is None:
-        raise InvalidMessage(f"priority={priority!r}: use one of {', '.join(LANES)}.")
+        raise InvalidInput(
+            f"priority={priority!r}: use one of {', '.join(LANES)}.", code="invalid-message"
+        )
     fields: dict[str, object] = {
         "sender": sender,
         "kind": kind if kind != "message" else "",
@@ -186,10 +192,11 @@ def encode_message(
 ) -> OutgoingMessage:
     """Encode one message for a valid channel. Options as for `new_template`.
 
-    id: from coordq.new_id; by default a new one. Raises InvalidMessage, PayloadTooLarge.
+    id: from coordq.new_id; by default a new one. Raises InvalidInput (invalid-message),
+    PayloadTooLarge.
     """
     if id is not None and (not isinstance(id, str) or not is_id(id)):
-        raise InvalidMessage(f"id={id!r}: give an id from coordq.new_id().")
+        raise InvalidInput(f"id={id!r}: give an id from coordq.new_id().", code="invalid-message")
     return new_template(**envelope).encode_message(channel, body, id or new_id(shard))
 
 
@@ -205,30 +212,37 @@ def _encode_fields(fields: dict[str, object]) -> bytes:
     try:
         text = json.dumps(encoded, separators=(",", ":"), ensure_ascii=False).encode()
     except UnicodeEncodeError as error:
-        raise InvalidMessage("The envelope holds half a surrogate pair: use Unicode.") from error
+        raise InvalidInput(
+            "The envelope holds half a surrogate pair: use Unicode.", code="invalid-message"
+        ) from error
     return b"," + text[1:-1]
 
 
 def _check_text(field: str, value: object, longest: int = TEXT_MAX) -> str:
     if not isinstance(value, str) or not 1 <= len(value) <= longest:
-        raise InvalidMessage(
-            f"{field}={str(value)[:60]!r}: give text of up to {longest} characters."
+        raise InvalidInput(
+            f"{field}={str(value)[:60]!r}: give text of up to {longest} characters.",
+            code="invalid-message",
         )
     return value
 
 
 def _check_trace(field: str, value: object) -> str:
     if not isinstance(value, str) or TRACEPARENT.match(value) is None:
-        raise InvalidMessage(
+        raise InvalidInput(
             f"{field}={str(value)[:60]!r} is not a W3C traceparent, such as "
-            "'00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01'."
+            "'00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01'.",
+            code="invalid-message",
         )
     return value
 
 
 def _check_version(field: str, value: object) -> int:
     if not is_whole(value, 1, SCHEMA_MAX):
-        raise InvalidMessage(f"{field}={value!r}: give a whole number from 1 to {SCHEMA_MAX:,}.")
+        raise InvalidInput(
+            f"{field}={value!r}: give a whole number from 1 to {SCHEMA_MAX:,}.",
+            code="invalid-message",
+        )
     return value
 
 
@@ -237,8 +251,9 @@ def _expires_ms(expires: object) -> int:
         return 0
     seconds = expires.total_seconds() if isinstance(expires, timedelta) else expires
     if not is_number(seconds, 0, EXPIRES_MAX_S) or seconds == 0:
-        raise InvalidTime(
+        raise InvalidOption(
             f"expires={expires!r}: give seconds or a timedelta, above 0 and up to a year.",
+            code="invalid-time",
             option="expires",
         )
     return max(1, round(seconds * 1000))

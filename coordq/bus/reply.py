@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from coordq.bus import body as bodies
 from coordq.bus.message import Message
 from coordq.engine.call import Call
-from coordq.errors import InvalidMessage
+from coordq.errors import InvalidInput
 from coordq.stored_data import READ_ERRORS
 
 KINDS: Final = ("part", "last", "error")
@@ -47,15 +47,17 @@ def reply(
     nonce: str,
     group: str = "",
 ) -> Call[int]:
-    """Reply to a request. Raises PayloadTooLarge, and InvalidMessage if it was not a request.
+    """Reply to a request.
 
     number: from 1, counted for each request. kind: "part" if more will follow; "error" for a body
     {"code", "message"}. nonce: the same for all parts of an answer, and new for each delivery.
+    Raises PayloadTooLarge, and InvalidInput (invalid-message) if it was not a request.
     """
     shard, _, requester = message.reply_to.partition(":")
     if not requester or not shard.isdecimal():
-        raise InvalidMessage(
-            f"Message {message.id} is not a request: nobody waits for a reply to it."
+        raise InvalidInput(
+            f"Message {message.id} is not a request: nobody waits for a reply to it.",
+            code="invalid-message",
         )
     requester, _, question = requester.partition(":")
     args = (nonce, requester, message.id, number, kind, sender, bodies.dump(body), group, question)

@@ -69,7 +69,8 @@ def open_session(
 ) -> Call[None]:
     """Open a session. The call may be repeated.
 
-    participants: names and roles of the participants. The reply raises AgentNotFound, SessionFull.
+    participants: names and roles of the participants. The reply raises AgentNotFound, Refused
+    (session-full).
     """
     args: list[Argument] = [
         session_id,
@@ -97,8 +98,9 @@ def update_participants(
 ) -> Call[int]:
     """Let an agent join (j) or leave (l), or invite it (i). Returns the number of the last turn.
 
-    history: whether a new participant receives all earlier turns. The reply raises SessionNotFound,
-    SessionClosed, AgentNotFound, SessionFull, NotParticipant.
+    history: whether a new participant receives all earlier turns. The reply raises NotFound
+    (session-not-found), Refused (session-closed), AgentNotFound, Refused (session-full,
+    not-participant).
     """
 
     def read(reply: Any) -> int:
@@ -127,8 +129,8 @@ def append_turn(
     to: who receives it; by default all other participants. expected_turn: the number that the last
     turn must have. answers: for a reply, the requester, the id of the request and
     `Reply.delivery`; nobody else receives the turn then.
-    The reply raises SessionNotFound, SessionClosed, NotParticipant, NotYourTurn, Conflict,
-    SessionFull.
+    The reply raises NotFound (session-not-found), Refused (session-closed, not-participant,
+    not-your-turn), Conflict, Refused (session-full).
     """
     recipients = f" {' '.join(to)} " if to else ""
     args = (session_id, nonce, speaker, recipients, expected_turn, message.id, *answers)
@@ -146,7 +148,7 @@ def append_turn(
 def answer(message: Message, body: Any, speaker: str, *, delivery: str = "") -> Call[SentTurn]:
     """Reply to a request in a session. The reply is also a turn, unless it repeats one.
 
-    Raises InvalidMessage, PayloadTooLarge; the reply of Redis as `append_turn`.
+    Raises InvalidInput (invalid-message), PayloadTooLarge; the reply of Redis as `append_turn`.
     """
     session_id = message.channel[1:]
     encoded = encode_message(
@@ -177,7 +179,7 @@ def reply_to(
 
 
 def close(session_id: str, reason: str) -> Call[None]:
-    """Close a session. The reply raises SessionNotFound."""
+    """Close a session. The reply raises NotFound (session-not-found)."""
 
     def read(reply: Any) -> None:
         _check_reply(session_id, reply.decode(), "")
@@ -188,7 +190,7 @@ def close(session_id: str, reason: str) -> Call[None]:
 def get_session(
     session_id: str, *, after: int = 0, limit: int = 0
 ) -> Call[tuple[SessionView, list[Turn]]]:
-    """Read a session, and its turns after a number. The reply raises SessionNotFound."""
+    """Read a session, and its turns after a number. The reply raises NotFound."""
 
     def read(reply: Any) -> tuple[SessionView, list[Turn]]:
         if not reply:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from coordq.errors import InvalidName, InvalidOption, InvalidTime
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.names import check_name
 from coordq.work.options import to_seconds
 from coordq.work.task import TaskState
@@ -15,13 +15,18 @@ _CLAIMANT: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:/-]{0,199}\Z")
 
 
 def timeout(option: str, value: object) -> float | None:
-    """Returns how long to wait, in seconds; None: without limit. Raises InvalidTime."""
+    """Returns how long to wait, in seconds; None: without limit.
+
+    Raises InvalidOption (invalid-time).
+    """
     if value is None:
         return None
     try:
         return to_seconds(option, value)
     except OverflowError as error:
-        raise InvalidTime(f"{option} is more than ten years.", option=option) from error
+        raise InvalidOption(
+            f"{option} is more than ten years.", code="invalid-time", option=option
+        ) from error
 
 
 def state(value: object) -> TaskState | None:
@@ -38,7 +43,7 @@ def state(value: object) -> TaskState | None:
 
 
 def wanted(kind: str, name: object) -> str:
-    """Returns a name to filter by; "": all. Raises InvalidName."""
+    """Returns a name to filter by; "": all. Raises InvalidInput (invalid-name)."""
     return "" if name == "" else check_name(kind, name)
 
 
@@ -62,11 +67,15 @@ def reason(text: object) -> str:
 
 
 def claimant(name: object) -> str:
-    """Returns the name of who claims a task, or of a consumer. Raises InvalidName."""
+    """Returns the name of who claims a task, or of a consumer.
+
+    Raises InvalidInput (invalid-name).
+    """
     if not isinstance(name, str) or _CLAIMANT.match(name) is None:
-        raise InvalidName(
+        raise InvalidInput(
             f"claimant name {name!r:.60} is not allowed: use 1 to 200 of letters, digits, '_', "
             "'.', ':', '/' and '-', starting with a letter, digit or '_'.",
+            code="invalid-name",
             kind="claimant",
             name=name,
         )

@@ -41,12 +41,11 @@ from coordq.errors import (
     ChannelFull,
     Conflict,
     CoordqError,
-    GroupNotFound,
     InvalidInput,
     InvalidOption,
-    InvalidTime,
     NotFound,
     Refused,
+    is_error,
 )
 from coordq.number_validation import whole
 from coordq.topics import matches
@@ -151,7 +150,7 @@ def causal_options(
 ) -> CausalOptions | None:
     """Checks the arguments of `subscribe`. Returns None without causal order.
 
-    Raises InvalidOption, InvalidTime.
+    Raises InvalidOption.
     """
     if order is None:
         for option, value in (
@@ -183,8 +182,9 @@ def _timeout_s(causal_timeout: object) -> float:
         return TIMEOUT_S
     seconds = arguments.timeout("causal_timeout", causal_timeout)
     if seconds is None or seconds > TIMEOUT_MAX_S:
-        raise InvalidTime(
+        raise InvalidOption(
             f"causal_timeout={causal_timeout!r}: give 0 to {TIMEOUT_MAX_S:g} seconds.",
+            code="invalid-time",
             option="causal_timeout",
         )
     return seconds
@@ -193,12 +193,14 @@ def _timeout_s(causal_timeout: object) -> float:
 def claim_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[None]:
     """Makes `consumer` the only one of a group.
 
-    Raises Conflict, InvalidOption, GroupNotFound.
+    Raises Conflict, InvalidOption, NotFound (group-not-found).
     """
     if not group.patterns:
         try:
             group = (yield from bus.group(shards, group.name)).group
-        except GroupNotFound:
+        except NotFound as error:
+            if not is_error(error, "group-not-found"):
+                raise
             if group.name[:1] != "@":  # a mailbox is created by its first consumer
                 raise
     _check_not_ordered(group)

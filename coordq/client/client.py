@@ -28,8 +28,8 @@ def connect(
     gossip: members through which `client.gossip` joins, as HOST:PORT,HOST:PORT. Default:
         COORDQ_GOSSIP, or those that Redis knows. While Redis is down, use `connect_gossip`.
 
-    Raises InvalidURL, RedisUnreachable, RedisAccessDenied, ServerTooOld, EvictionEnabled,
-    SchemaMismatch.
+    Raises InvalidInput (invalid-url), RedisUnreachable, RedisAccessDenied, UnsafeServer
+    (server-too-old, eviction-enabled), SchemaMismatch.
     """
     consensus = configured_url(consensus)  # a wrong one is refused before anything is opened
     engine = open_engine(url, namespace=namespace, redis_timeout_s=redis_timeout)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 from uuid import uuid4
 
@@ -14,7 +13,7 @@ from coordq.bus.receive import ReceiveResult, Settlement, ack_and_receive
 from coordq.client.operations import bus
 from coordq.client.operations.operation import Operation
 from coordq.engine.call import Call
-from coordq.errors import GroupNotFound
+from coordq.errors import NotFound, suppress_errors
 
 HEARTBEAT_S: Final = 2.0
 _log = logging.getLogger("coordq")
@@ -53,14 +52,15 @@ class GroupMember:
     def receive(
         self, shard: int, limit: int, settled: Sequence[Settlement] = ()
     ) -> Operation[ReceiveResult]:
-        """Settles messages and fetches up to `limit`. Raises GroupNotFound."""
+        """Settles messages and fetches up to `limit`. Raises NotFound (group-not-found)."""
         taken: ReceiveResult = yield self._call(shard, limit, settled)
         self._joined.add(shard)
         if taken.missing_groups:
             name = self.group.name
             if not self._owns_group:
-                raise GroupNotFound(
+                raise NotFound(
                     f"Group {name!r} was deleted, or was idle for too long: subscribe again.",
+                    code="group-not-found",
                     group=name,
                 )
             _log.warning(
@@ -86,7 +86,7 @@ class GroupMember:
             if self._adds_patterns:
                 yield register_subscription(shard, self.consumer, self._asked, "leave")
         if owned:
-            with suppress(GroupNotFound):
+            with suppress_errors("group-not-found"):
                 yield from bus.delete_group(self.shards, self.group.name)
 
     def _call(self, shard: int, limit: int, settled: Sequence[Settlement]) -> Call[ReceiveResult]:

@@ -13,7 +13,7 @@ from typing import Final
 
 from coordq.consensus.byzantine.judge_list import JudgeList
 from coordq.consensus.byzantine.signing_key import SEED_BYTES, SigningKey
-from coordq.errors import InvalidJudgeList, InvalidSigningKey, JudgeNotFound
+from coordq.errors import InvalidInput, NotFound
 from coordq.file_reader import read_bytes
 
 _KEY_PREFIX: Final = b"coordq-ed25519-private-key:"
@@ -21,52 +21,74 @@ _KEY_PREFIX: Final = b"coordq-ed25519-private-key:"
 
 
 def create_key(path: str | Path) -> SigningKey:
-    """Writes a private key with mode 0600. Raises InvalidSigningKey, also if the file exists."""
+    """Writes a private key with mode 0600.
+
+    Raises InvalidInput (invalid-signing-key), also if the file exists.
+    """
     seed = secrets.token_bytes(SEED_BYTES)
     key = SigningKey(seed)
     try:
         _write(path, _KEY_PREFIX + seed.hex().encode(), mode=0o600, put=os.link)
     except OSError as error:
-        raise InvalidSigningKey(
-            f"No key was written to {path}: {error.strerror}. Name a new file."
+        raise InvalidInput(
+            f"No key was written to {path}: {error.strerror}. Name a new file.",
+            code="invalid-signing-key",
         ) from error
     return key
 
 
 def read_key(path: str | Path) -> SigningKey:
-    """Reads a private key. Raises InvalidSigningKey, also if other users can access the file."""
+    """Reads a private key.
+
+    Raises InvalidInput (invalid-signing-key), also if other users can access the file.
+    """
     if _KEY_PREFIX.decode() in str(path):
-        raise InvalidSigningKey("A private key was given in place of a path. Name its file.")
+        raise InvalidInput(
+            "A private key was given in place of a path. Name its file.", code="invalid-signing-key"
+        )
     try:
         with Path(path).expanduser().open("rb") as file:
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             found = re.fullmatch(_KEY_PREFIX + rb"([0-9a-f]{64})\s*", file.read(1024))
     except OSError as error:
-        raise InvalidSigningKey(
-            f"The key {path} cannot be read: {error.strerror}. `coordq judges key` makes one."
+        raise InvalidInput(
+            f"The key {path} cannot be read: {error.strerror}. `coordq judges key` makes one.",
+            code="invalid-signing-key",
         ) from error
     if found is None:
-        raise InvalidSigningKey(f"{path} is not a private key. `coordq judges key` makes one.")
+        raise InvalidInput(
+            f"{path} is not a private key. `coordq judges key` makes one.",
+            code="invalid-signing-key",
+        )
     if mode & 0o077:
-        raise InvalidSigningKey(f"Other users have access to the key {path}. Run: chmod 600 {path}")
+        raise InvalidInput(
+            f"Other users have access to the key {path}. Run: chmod 600 {path}",
+            code="invalid-signing-key",
+        )
     return SigningKey(bytes.fromhex(found[1].decode()))
 
 
 def read_judge_list(path: str | Path, operator_public_key: str | None = None) -> JudgeList:
-    """Reads a signed list, see `JudgeList.decode`. Raises JudgeNotFound and InvalidJudgeList."""
+    """Reads a signed list, see `JudgeList.decode`.
+
+    Raises NotFound (judge-not-found) and InvalidInput (invalid-judge-list).
+    """
     try:
         data = read_bytes(Path(path).expanduser())
     except FileNotFoundError as error:
-        raise JudgeNotFound(
-            f"There is no list of judges at {path}. `coordq judges create` makes one."
+        raise NotFound(
+            f"There is no list of judges at {path}. `coordq judges create` makes one.",
+            code="judge-not-found",
         ) from error
     except (OSError, ValueError) as error:
-        raise InvalidJudgeList(f"The list of judges {path} cannot be read: {error}.") from error
+        raise InvalidInput(
+            f"The list of judges {path} cannot be read: {error}.", code="invalid-judge-list"
+        ) from error
     return JudgeList.decode(data, operator_public_key)
 
 
 def write_judge_list(path: str | Path, judge_list: JudgeList) -> None:
-    """Replaces the file in one step, durably. Raises InvalidJudgeList."""
+    """Replaces the file in one step, durably. Raises InvalidInput (invalid-judge-list)."""
     try:
         _write(path, judge_list.encode(), mode=0o644, put=os.replace)
     except OSError as error:
@@ -91,9 +113,10 @@ def change_judge_list(
     return changed
 
 
-def _not_written(path: str | Path, error: OSError) -> InvalidJudgeList:
-    return InvalidJudgeList(
-        f"The list of judges was not written to {path}: {error.strerror}. Name another file."
+def _not_written(path: str | Path, error: OSError) -> InvalidInput:
+    return InvalidInput(
+        f"The list of judges was not written to {path}: {error.strerror}. Name another file.",
+        code="invalid-judge-list",
     )
 
 

@@ -101,8 +101,8 @@ def consumer_group(patterns: Sequence[str], name: str | None, **options: object)
     """Returns the group that a subscription reads.
 
     The pattern `@<agent>` stands for that agent's mailbox, and names the group. Without a name the
-    group belongs to this consumer alone, and ends with it. Raises InvalidTopic, InvalidName,
-    InvalidOption.
+    group belongs to this consumer alone, and ends with it. Raises InvalidInput (invalid-topic,
+    invalid-name), InvalidOption.
     """
     mailboxes = [pattern for pattern in patterns if isinstance(pattern, str) and pattern[:1] == "@"]
     topics = [pattern for pattern in patterns if pattern not in mailboxes]

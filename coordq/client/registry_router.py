@@ -91,7 +91,7 @@ class RegistryRouter:
             self._updated_s = float("-inf")
 
     def refresh(self) -> None:
-        """Adds the agents that the directory knows now. Raises InvalidEmbedding."""
+        """Adds the agents that the directory knows now. Raises CoordqError (invalid-embedding)."""
         with self._refreshing:
             read_s = self.directory.read_s
             views = self.directory.find(AgentQuery(states=frozenset(ALL_STATES)))

@@ -16,9 +16,8 @@ from coordq.errors import (
     AnswerRestarted,
     AskFailed,
     CoordqError,
-    GroupNotFound,
-    InvalidTime,
-    QuestionCycle,
+    InvalidOption,
+    NotFound,
     RedisUnreachable,
     Refused,
     WaitTimeout,
@@ -44,9 +43,11 @@ def channel_of(to: str) -> str:
 
 
 def limit(timeout: object) -> float:
-    """Returns the timeout of a question in seconds. Raises InvalidTime."""
+    """Returns the timeout of a question in seconds. Raises InvalidOption (invalid-time)."""
     if timeout is None:
-        raise InvalidTime("A question needs a timeout, in seconds.", option="timeout")
+        raise InvalidOption(
+            "A question needs a timeout, in seconds.", code="invalid-time", option="timeout"
+        )
     return to_seconds("timeout", timeout)
 
 
@@ -57,12 +58,13 @@ def envelope(reply_to: str, limit_s: float, options: dict[str, Any]) -> dict[str
 
 
 def check_received(to: str, receivers: int) -> None:
-    """Raises GroupNotFound when nobody received the question."""
+    """Raises NotFound (group-not-found) when nobody received the question."""
     if receivers == 0:
         channel = channel_of(to)
         hint = "" if "." in channel or channel[0] == "@" else f" An agent is '@{channel}'."
-        raise GroupNotFound(
-            f"No group subscribes to {channel!r}, so there is nobody to answer.{hint}"
+        raise NotFound(
+            f"No group subscribes to {channel!r}, so there is nobody to answer.{hint}",
+            code="group-not-found",
         )
 
 
@@ -86,7 +88,7 @@ class CycleDetector:
         return min(left_s, CHECK_MAX_S, max(CHECK_MIN_S, (monotonic() - self._began) / 4))
 
     def check(self, needs: Sequence[str]) -> Operation[None]:
-        """Tells Redis that the handler still waits. Raises QuestionCycle.
+        """Tells Redis that the handler still waits. Raises AskFailed (question-cycle).
 
         needs: names of the resources that keep the question from being answered.
         """
@@ -110,7 +112,12 @@ class CycleDetector:
                 f"Questions wait for each other in a cycle: {' -> '.join(cycle)}. Let {agent!r} "
                 "answer without asking, or send a message that needs no answer."
             )
-            raise QuestionCycle(text, error={"code": QuestionCycle.code, "message": text}, by=agent)
+            raise AskFailed(
+                text,
+                code="question-cycle",
+                error={"code": "question-cycle", "message": text},
+                by=agent,
+            )
 
 
 class ReplyCollector:
@@ -134,7 +141,10 @@ class ReplyCollector:
         return reply.request_id == self._ask and self._group in {None, reply.group}
 
     def take(self, reply: Reply | None) -> Iterator[Reply]:
-        """Yields the reply if it continues the answer. Raises AskFailed, HopLimitExceeded."""
+        """Yields the reply if it continues the answer.
+
+        Raises AskFailed, CoordqError (hop-limit-exceeded).
+        """
         if reply is None or self.ended or not self.counts(reply):
             return
         self._group = reply.group

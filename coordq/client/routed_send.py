@@ -14,7 +14,7 @@ from coordq.bus.channel import mailbox
 from coordq.client import request_reply, topology_check
 from coordq.client.operations import agents, publish
 from coordq.client.operations.operation import Operation
-from coordq.errors import AgentNotFound, ChannelFull, InvalidMessage, NoRoute, TopologyDenied
+from coordq.errors import AgentNotFound, ChannelFull, InvalidInput, NoRoute, Refused
 from coordq.fleet.agents.directory import AWAY
 from coordq.fleet.agents.recommend import CLOSED, HALF_OPEN, HALF_OPEN_FACTOR, OPEN
 from coordq.fleet.topology.access import AccessView
@@ -102,7 +102,9 @@ def check_request(
     if fallback is not None:
         request_reply.channel_of(fallback)
     if envelope.get("id") is not None:
-        raise InvalidMessage("Each receiver gets a message with its own id: leave out id=.")
+        raise InvalidInput(
+            "Each receiver gets a message with its own id: leave out id=.", code="invalid-message"
+        )
     publish.new_message(1, "*", body, envelope)
     return RoutedSendRequest(text, body, top, threshold, fallback or "", policy, envelope)
 
@@ -126,14 +128,15 @@ class RoutedSend:
         self._sent: list[RoutedMessage] = []
         self._skipped: dict[str, str] = {}
         self._scores: dict[str, float] = {}
-        self._denied: dict[str, TopologyDenied] = {}
+        self._denied: dict[str, Refused] = {}
         self._full: ChannelFull | None = None
 
     def send_to_nearest(self, decision: RouteDecision, where: tuple[str, int]) -> Operation[None]:
         """Sends to the nearest agents of a decision. where: namespace and number of shards.
 
         If skipped agents may have hidden others, `among` names the candidates of the next decision.
-        Raises NoRoute, TopologyDenied, ChannelFull when nobody could receive the message.
+        Raises NoRoute, Refused (topology-denied), ChannelFull when nobody could receive the
+        message.
         """
         yield from self._load_candidates(decision)
         while len(self._sent) < self.request.top:
@@ -221,8 +224,12 @@ class RoutedSend:
         allowed = self._topology.can_send(self.request.sender, route) if self._topology else None
         if allowed is None or allowed:
             return ""
-        self._denied[route] = TopologyDenied(
-            allowed.reason, sender=self.request.sender, receiver=route, version=allowed.version
+        self._denied[route] = Refused(
+            allowed.reason,
+            code="topology-denied",
+            sender=self.request.sender,
+            receiver=route,
+            version=allowed.version,
         )
         return allowed.reason
 

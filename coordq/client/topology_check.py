@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from coordq.errors import TopologyDenied
+from coordq.errors import Refused
 from coordq.fleet.topology.access import AccessView
 
 
@@ -25,17 +25,22 @@ def any_needs_check(items: Sequence[Any], envelope: dict[str, Any]) -> bool:
 
 
 def allowed(view: AccessView, channel: str, envelope: dict[str, Any]) -> dict[str, Any]:
-    """Returns the envelope with the version of the topology that allows it. Raises TopologyDenied.
+    """Returns the envelope with the version of the topology that allows it.
 
     For a broadcast, each receiver checks again whether the sender may send to it.
+    Raises Refused (topology-denied).
     """
     if not needs_topology_check(channel, envelope):
         return envelope
     sender, receiver = envelope["sender"], channel[1:]
     decision = view.can_send(sender, receiver)
     if not decision:
-        raise TopologyDenied(
-            decision.reason, sender=sender, receiver=receiver, version=decision.version
+        raise Refused(
+            decision.reason,
+            code="topology-denied",
+            sender=sender,
+            receiver=receiver,
+            version=decision.version,
         )
     return envelope | {"topology_version": view.version} if view.version else envelope
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from coordq.errors import InvalidValue, PayloadTooLarge, UnrecognizedData
+from coordq.errors import InvalidInput, PayloadTooLarge, UnrecognizedData
 from coordq.json_fields import read_json
 from coordq.stored_data import check_shape
 
@@ -14,14 +14,15 @@ JSON_BYTES_MAX: Final = 1_000_000
 
 
 def encode_value(value: Any, *, what: str = "The value") -> bytes:
-    """Returns compact JSON. Raises InvalidValue, PayloadTooLarge."""
+    """Returns compact JSON. Raises InvalidInput (invalid-value), PayloadTooLarge."""
     try:
         text = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
         encoded = text.encode()
         is_changed = len(encoded) <= JSON_BYTES_MAX and read_json(text) != value
     except (TypeError, ValueError, RecursionError) as error:
-        raise InvalidValue(
-            f"{what} is not JSON: {error}. Use dicts, lists, text, numbers, booleans and None."
+        raise InvalidInput(
+            f"{what} is not JSON: {error}. Use dicts, lists, text, numbers, booleans and None.",
+            code="invalid-value",
         ) from None
     if len(encoded) > JSON_BYTES_MAX:
         raise PayloadTooLarge(
@@ -30,8 +31,9 @@ def encode_value(value: Any, *, what: str = "The value") -> bytes:
             size=len(encoded),
         )
     if is_changed:
-        raise InvalidValue(
-            f"{what} would not read back as it is. Use lists for tuples, and text for dict keys."
+        raise InvalidInput(
+            f"{what} would not read back as it is. Use lists for tuples, and text for dict keys.",
+            code="invalid-value",
         )
     return encoded
 

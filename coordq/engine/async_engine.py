@@ -140,7 +140,7 @@ class AsyncEngine:
     async def run(self, call: Call[T]) -> T:
         """Run one call.
 
-        Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, ScriptError.
+        Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, CoordqError (script-error).
         """
         pool = self._pools.get()
         async with pool.free_calls:

@@ -31,7 +31,7 @@ from coordq.engine import embedded_data_dir as data_dir
 from coordq.engine import embedded_watchdog
 from coordq.engine.embedded_start import start
 from coordq.engine.redis_binary import RedisBinary, find_binary
-from coordq.errors import EmbeddedServerFailed, is_error
+from coordq.errors import RedisUnreachable, is_error
 
 __all__ = ["RedisBinary", "ServerHandle", "attach", "ensure", "find_binary"]
 
@@ -101,8 +101,9 @@ def attach(path: Path, *, timeout: float = TIMEOUT_S) -> ServerHandle:
     timeout: how many seconds to wait without a sign of life. A server that is still loading its
     data counts as alive.
 
-    Raises EmbeddedServerFailed: there is no usable program, the directory is not ours, or the
-    server does not start or does not answer. The message says which, and where the log is.
+    Raises RedisUnreachable (embedded-server-failed): there is no usable program, the directory is
+    not ours, or the server does not start or does not answer. The message says which, and where the
+    log is.
     """
     handle = ServerHandle(data_dir.prepare(path))
     handle._renew(_join_or_start(handle.path, timeout))  # noqa: SLF001 - same file
@@ -115,7 +116,11 @@ def ensure(handle: ServerHandle, *, timeout: float = TIMEOUT_S) -> None:
     Any number of processes may do so at once; one of them starts it, at the same socket.
     """
     if handle.closed:
-        raise EmbeddedServerFailed(f"the connection to {handle.path} was closed", path=handle.path)
+        raise RedisUnreachable(
+            f"the connection to {handle.path} was closed",
+            code="embedded-server-failed",
+            path=handle.path,
+        )
     handle._renew(_join_or_start(data_dir.prepare(handle.path), timeout))  # noqa: SLF001 - same file
 
 
@@ -218,31 +223,34 @@ def _ping(socket_path: Path) -> bytes:
 # ------------------------------------------------------------------ errors
 
 
-def _lock_error(directory: Path, timeout: float) -> EmbeddedServerFailed:
-    return EmbeddedServerFailed(
+def _lock_error(directory: Path, timeout: float) -> RedisUnreachable:
+    return RedisUnreachable(
         f"another process has been starting or stopping the embedded server in {directory} for "
         f"{timeout:g} s. Try again; if it persists, "
         f"`fuser {directory / embedded_watchdog.START}` names it.",
+        code="embedded-server-failed",
         path=directory,
     )
 
 
-def _no_answer_error(directory: Path, socket_path: Path, timeout: float) -> EmbeddedServerFailed:
+def _no_answer_error(directory: Path, socket_path: Path, timeout: float) -> RedisUnreachable:
     pid = data_dir.server_pid(directory)
-    return EmbeddedServerFailed(
+    return RedisUnreachable(
         f"the embedded server in {directory} runs (pid {pid}) but has not answered at "
         f"{socket_path} for {timeout:g} s. Its log: {directory / data_dir.LOG}. "
         f"If it hangs, `kill {pid}` and try again.",
+        code="embedded-server-failed",
         path=directory,
         log=directory / data_dir.LOG,
         pid=pid,
     )
 
 
-def _restart_loop_error(directory: Path, timeout: float) -> EmbeddedServerFailed:
-    return EmbeddedServerFailed(
+def _restart_loop_error(directory: Path, timeout: float) -> RedisUnreachable:
+    return RedisUnreachable(
         f"the embedded server in {directory} has been dying and starting for {timeout:g} s. "
         f"Its log: {directory / data_dir.LOG}.",
+        code="embedded-server-failed",
         path=directory,
         log=directory / data_dir.LOG,
     )

@@ -24,7 +24,7 @@ from typing import Final
 from coordq import settings
 from coordq.engine.embedded_watchdog import SERVER, SOCKET
 from coordq.engine.redis_binary import OLDEST, Version
-from coordq.errors import EmbeddedServerFailed, is_error
+from coordq.errors import RedisUnreachable, is_error
 
 LOG: Final = "redis.log"
 VERSION: Final = "version"
@@ -43,7 +43,7 @@ def default_path() -> Path:
     """The directory of this project's embedded server, see `settings.project_folder`.
 
     It is `coordq/<project>-<hash of its path>` in `$XDG_DATA_HOME`, by default `~/.local/share`; on
-    macOS in `~/Library/Application Support`. Raises EmbeddedServerFailed.
+    macOS in `~/Library/Application Support`. Raises RedisUnreachable (embedded-server-failed).
     """
     # The only environment variable without our prefix. The standard says to ignore a relative path.
     chosen = Path(os.path.expandvars("$XDG_DATA_HOME"))
@@ -54,9 +54,10 @@ def default_path() -> Path:
         else:
             parent = chosen if chosen.is_absolute() else Path.home() / ".local" / "share"
     except (OSError, RuntimeError) as error:
-        raise EmbeddedServerFailed(
+        raise RedisUnreachable(
             f"there is no home or working directory ({error}). Say where the embedded server may "
-            "keep its data: embedded:///a/directory"
+            "keep its data: embedded:///a/directory",
+            code="embedded-server-failed",
         ) from error
     name = re.sub(r"[^A-Za-z0-9]+", "-", project.name).strip("-")[:20] or "project"
     return parent / "coordq" / f"{name}-{hashlib.sha256(os.fsencode(project)).hexdigest()[:10]}"
@@ -65,8 +66,8 @@ def default_path() -> Path:
 def prepare(path: Path) -> Path:
     """The real path of the directory. Creates it if it is missing, for this user only.
 
-    Raises EmbeddedServerFailed when it belongs to another user, or is open to others and holds
-    other files than coordq's.
+    Raises RedisUnreachable (embedded-server-failed) when it belongs to another user, or is open to
+    others and holds other files than coordq's.
     """
     try:
         directory = Path(os.path.realpath(path.expanduser()))
@@ -79,21 +80,23 @@ def prepare(path: Path) -> Path:
             raise
         raise unusable(path, error) from error
     if status.st_uid != os.geteuid():
-        raise EmbeddedServerFailed(
+        raise RedisUnreachable(
             f"{directory} belongs to user {status.st_uid}, not to you ({os.geteuid()}): an "
             "embedded server is for one user. Give a directory of your own, or "
             "the URL of a Redis server.",
+            code="embedded-server-failed",
             path=directory,
         )
     return directory
 
 
-def unusable(path: Path, error: Exception) -> EmbeddedServerFailed:
+def unusable(path: Path, error: Exception) -> RedisUnreachable:
     """The error for a directory that the operating system does not let us use."""
     reason = (error.strerror if isinstance(error, OSError) else None) or error
-    return EmbeddedServerFailed(
+    return RedisUnreachable(
         f"the embedded server cannot use {path}: {reason}. It needs a directory that you own and "
         "may write to: embedded:///another/directory",
+        code="embedded-server-failed",
         path=path,
     )
 
@@ -102,9 +105,10 @@ def _tighten(directory: Path) -> None:
     """Close a directory to other users if it is coordq's, never somebody's home, or /tmp."""
     names = {entry.name for entry in directory.iterdir()}
     if names and VERSION not in names:
-        raise EmbeddedServerFailed(
+        raise RedisUnreachable(
             f"{directory} is open to other users and holds files that are not coordq's. Give a "
             f"new or empty directory, or `chmod 700 {directory}` if nobody else needs it.",
+            code="embedded-server-failed",
             path=directory,
         )
     directory.chmod(0o700)
@@ -140,9 +144,10 @@ def _short_folder(directory: Path) -> Path:
         folder = Path("/tmp") / name  # noqa: S108 - checked below to be ours and private
     folder.mkdir(0o700, exist_ok=True)
     if not _is_private(folder):
-        raise EmbeddedServerFailed(
+        raise RedisUnreachable(
             f"the socket would be in {folder}, but that is not a private folder of yours. Remove "
             "it, or give the embedded server a path shorter than 90 characters.",
+            code="embedded-server-failed",
             path=directory,
         )
     return folder

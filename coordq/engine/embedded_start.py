@@ -13,7 +13,7 @@ from typing import Final
 from coordq.engine import embedded_data_dir as data_dir
 from coordq.engine import embedded_watchdog
 from coordq.engine.redis_binary import RedisBinary, find_binary, format_version
-from coordq.errors import EmbeddedServerFailed
+from coordq.errors import RedisUnreachable
 
 _READY: Final = "eady to accept connections"
 
@@ -31,16 +31,17 @@ class StartingServer:
         """Whether it was ready before it ended: then it was killed, and can be started again."""
         return _READY in data_dir.last_words(self.directory, self.log_from)
 
-    def died(self) -> EmbeddedServerFailed:
+    def died(self) -> RedisUnreachable:
         """The error for a server that ended instead of starting."""
         log = self.directory / data_dir.LOG
         output = data_dir.last_words(self.directory, self.log_from) or "nothing"
-        return EmbeddedServerFailed(
+        return RedisUnreachable(
             f"the embedded server in {self.directory} ended right after its start "
             f"({self.binary.path}, {format_version(self.binary.version)}). "
             f"Its last output: {output}. Its log: {log}. "
             "Solve the problem that it reports, or move the directory away to begin with an empty "
             "server.",
+            code="embedded-server-failed",
             path=self.directory,
             log=log,
         )
@@ -82,7 +83,10 @@ def _find_python() -> str:
     in_prefix = Path(sys.prefix, "bin", "python3")
     found = str(in_prefix) if in_prefix.exists() else shutil.which("python3")
     if found is None:
-        raise EmbeddedServerFailed("no Python interpreter found to watch over the embedded server")
+        raise RedisUnreachable(
+            "no Python interpreter found to watch over the embedded server",
+            code="embedded-server-failed",
+        )
     return found
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
-from coordq.errors import InvalidURL
+from coordq.errors import InvalidInput
 
 
 @cache
@@ -14,8 +14,9 @@ def get_server(name: str) -> Any:
     try:
         import fakeredis
     except ImportError as error:
-        raise InvalidURL(
-            f"fake://{name} needs the package fakeredis: pip install 'coordq[fake]'."
+        raise InvalidInput(
+            f"fake://{name} needs the package fakeredis: pip install 'coordq[fake]'.",
+            code="invalid-url",
         ) from error
     return fakeredis.FakeServer()
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from coordq import settings
-from coordq.errors import EmbeddedServerFailed
+from coordq.errors import RedisUnreachable
 
 Version = tuple[int, int, int]
 
@@ -45,7 +45,7 @@ class RedisBinary:
 
 
 def find_binary(*, at_least: Version = OLDEST) -> RedisBinary:
-    """The server program to use; raises EmbeddedServerFailed when there is none of that version."""
+    """The server program to use; raises RedisUnreachable when there is none of that version."""
     rejected: list[str] = []
     for path, source in _candidates():
         try:
@@ -56,7 +56,9 @@ def find_binary(*, at_least: Version = OLDEST) -> RedisBinary:
         if version >= at_least and (source != "path" or version >= OLDEST_ON_PATH):
             return RedisBinary(path, version, source)
         rejected.append(f"{path} is {format_version(version)}")
-    raise EmbeddedServerFailed(_nothing_found(at_least, rejected), rejected=tuple(rejected))
+    raise RedisUnreachable(
+        _nothing_found(at_least, rejected), code="embedded-server-failed", rejected=tuple(rejected)
+    )
 
 
 def format_version(version: Version) -> str:

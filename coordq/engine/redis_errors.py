@@ -14,7 +14,6 @@ from coordq.errors import (
     RedisAccessDenied,
     RedisFull,
     RedisUnreachable,
-    ScriptError,
     StaleEpoch,
     UnrecognizedData,
     WrongConsensusStore,
@@ -149,7 +148,7 @@ def _call_error(text: str, script: str) -> Exception:
         )
     if text.startswith("NOPERM"):
         return RedisAccessDenied(f"Redis does not allow {script}: {text}. Grant +@all ~cq:*.")
-    return ScriptError(f"{script} failed inside Redis: {text}", script=script)
+    return CoordqError(f"{script} failed inside Redis: {text}", code="script-error", script=script)
 
 
 def wrong_store(url: str) -> WrongConsensusStore:

@@ -22,7 +22,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode, urlsplit
 
 from coordq import settings
-from coordq.errors import CoordqError, InvalidURL
+from coordq.errors import CoordqError, InvalidInput
 from coordq.ids import SHARDS_MAX
 from coordq.names import check_name
 
@@ -94,8 +94,8 @@ def mask_password(url: str) -> str:
 def parse(url: str | None = None, *, namespace: str | None = None) -> RedisURL:
     """Parse `url`; by default COORDQ_URL, else the embedded server of this project.
 
-    The namespace is the argument, the URL's `ns`, COORDQ_NAMESPACE or "main". Raises InvalidURL,
-    also for an empty URL; InvalidName.
+    The namespace is the argument, the URL's `ns`, COORDQ_NAMESPACE or "main". Raises InvalidInput
+    (invalid-url), also for an empty URL; InvalidInput (invalid-name).
     """
     url = _chosen_url(url)
     scheme, separator, _ = url.partition("://")
@@ -116,9 +116,10 @@ def _chosen_url(url: object) -> str:
     """The argument, the setting or the default. An empty one is most often an unset variable."""
     if url == "" or (url is None and settings.is_empty("URL")):
         what = "COORDQ_URL" if url is None else "The URL of Redis"
-        raise InvalidURL(
+        raise InvalidInput(
             f"{what} is empty. Set it to the address of your Redis, or to embedded:// for a "
             "private one on this machine.",
+            code="invalid-url",
             url="",
         )
     if url is None:
@@ -128,9 +129,9 @@ def _chosen_url(url: object) -> str:
     return url
 
 
-def _invalid(url: str, why: str) -> InvalidURL:
+def _invalid(url: str, why: str) -> InvalidInput:
     shown = mask_password(url)
-    return InvalidURL(f"{shown!r} is not a Redis address: {why}.", url=shown)
+    return InvalidInput(f"{shown!r} is not a Redis address: {why}.", code="invalid-url", url=shown)
 
 
 def _parse(url: str, scheme: str, namespace: str | None) -> RedisURL:
@@ -179,7 +180,11 @@ def _data_directory(path: str) -> str:
 
 def _shards(text: str) -> int:
     if not text.isdigit() or int(text) > SHARDS_MAX:
-        raise InvalidURL(f"shards={text!r}: use a number from 1 to {SHARDS_MAX}.", shards=text)
+        raise InvalidInput(
+            f"shards={text!r}: use a number from 1 to {SHARDS_MAX}.",
+            code="invalid-url",
+            shards=text,
+        )
     return int(text)
 
 

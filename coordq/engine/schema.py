@@ -11,7 +11,7 @@ from typing import Any, Final
 from coordq import clock
 from coordq.engine.call import Call
 from coordq.engine.redis_url import RedisURL
-from coordq.errors import EvictionEnabled, SchemaMismatch, ServerTooOld
+from coordq.errors import SchemaMismatch, UnsafeServer
 from coordq.ids import SHARDS_MAX, allow_earlier_ids
 
 SCHEMA: Final = 2
@@ -31,21 +31,23 @@ def read_time(reply: Any) -> int:
 
 
 def check(info: bytes, address: RedisURL) -> None:
-    """Raise ServerTooOld or EvictionEnabled if tasks would not be safe on this server."""
+    """Raise UnsafeServer or UnsafeServer if tasks would not be safe on this server."""
     fields = read_info(info)
     version = fields.get("redis_version", "0.0.0")
     numbers = tuple(int(part) for part in version.split(".")[:2] if part.isdigit())
     if numbers < OLDEST_SERVER:
-        raise ServerTooOld(
+        raise UnsafeServer(
             f"The Redis at {address.shown} is {version}; coordq needs 6.2 or newer. Upgrade it, "
             "or leave COORDQ_URL unset to use the embedded one.",
+            code="server-too-old",
             version=version,
         )
     policy = fields.get("maxmemory_policy", "noeviction")
     if fields.get("maxmemory", "0") != "0" and policy != "noeviction":
-        raise EvictionEnabled(
+        raise UnsafeServer(
             f"The Redis at {address.shown} deletes keys when full (maxmemory-policy {policy}), and "
             "would delete tasks. Run: redis-cli config set maxmemory-policy noeviction",
+            code="eviction-enabled",
             policy=policy,
         )
 

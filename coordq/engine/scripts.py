@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from coordq import settings
-from coordq.errors import ScriptError, ScriptMissing
+from coordq.errors import CoordqError
 
 _INCLUDE: Final = re.compile(r"^--- @include (\S+)\s*$", re.MULTILINE)
 _HEADER: Final = re.compile(r"\A--\[\[\n(.*?)\]\]\n", re.DOTALL)
@@ -38,13 +38,16 @@ class Script:
     """Whether more arguments may follow the fixed ones."""
 
     def check(self, amount: int) -> None:
-        """Raise ScriptError if this number of arguments cannot be right."""
+        """Raise CoordqError (script-error) if this number of arguments cannot be right."""
         missing = self.args[amount:]
         if missing:
-            raise ScriptError(f"{self.name} was called without: {'; '.join(missing)}.")
+            raise CoordqError(
+                f"{self.name} was called without: {'; '.join(missing)}.", code="script-error"
+            )
         if amount > len(self.args) and not self.open_ended:
-            raise ScriptError(
-                f"{self.name} takes {len(self.args)} arguments and was called with {amount}."
+            raise CoordqError(
+                f"{self.name} takes {len(self.args)} arguments and was called with {amount}.",
+                code="script-error",
             )
 
 
@@ -54,8 +57,9 @@ def lua_root() -> Traversable:
     chosen = settings.get("LUA_DIR")
     if chosen is not None:
         if not (Path(chosen) / "work").is_dir():
-            raise ScriptMissing(
-                f"COORDQ_LUA_DIR={chosen!r} does not hold coordq's Lua scripts: unset it."
+            raise CoordqError(
+                f"COORDQ_LUA_DIR={chosen!r} does not hold coordq's Lua scripts: unset it.",
+                code="script-missing",
             )
         return Path(chosen)
     installed = files("coordq") / "lua"
@@ -64,13 +68,18 @@ def lua_root() -> Traversable:
     checkout = Path(__file__).resolve().parents[2]
     if (checkout / "pyproject.toml").is_file():
         return checkout / "lua"
-    raise ScriptMissing("coordq's Lua scripts are not installed: reinstall the coordq package.")
+    raise CoordqError(
+        "coordq's Lua scripts are not installed: reinstall the coordq package.",
+        code="script-missing",
+    )
 
 
 def _read(name: str) -> str:
     file = lua_root().joinpath(*f"{name}.lua".split("/"))
     if not file.is_file():
-        raise ScriptMissing(f"lua/{name}.lua is missing: reinstall the coordq package.")
+        raise CoordqError(
+            f"lua/{name}.lua is missing: reinstall the coordq package.", code="script-missing"
+        )
     return file.read_text(encoding="utf-8")
 
 
@@ -104,11 +113,13 @@ def _read_arguments(header: str) -> tuple[tuple[str, ...], bool]:
 
 @cache
 def load(name: str) -> Script:
-    """The script called `name`, such as "work/claim". Raises ScriptMissing."""
+    """The script called `name`, such as "work/claim". Raises CoordqError (script-missing)."""
     text = _read(name)
     header = _HEADER.match(text)
     if header is None:
-        raise ScriptMissing(f"lua/{name}.lua does not open with its header comment.")
+        raise CoordqError(
+            f"lua/{name}.lua does not open with its header comment.", code="script-missing"
+        )
     source = _resolve_includes(_without_header(text), set())
     args, open_ended = _read_arguments(header.group(1))
     sha = hashlib.sha1(source.encode(), usedforsecurity=False).hexdigest()

@@ -251,7 +251,10 @@ def _host(name: bytes | str | None) -> str:
 
 
 def make_locator(address: RedisURL) -> ServerLocator:
-    """The locator for a URL. Raises EmbeddedServerFailed when its server cannot be started."""
+    """The locator for a URL.
+
+    Raises RedisUnreachable (embedded-server-failed) when its server cannot be started.
+    """
     kinds: dict[str, Callable[[RedisURL], ServerLocator]] = {
         "plain": StaticLocator,
         "embedded": EmbeddedLocator,

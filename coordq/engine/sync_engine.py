@@ -101,7 +101,7 @@ class Engine:
     def run(self, call: Call[T]) -> T:
         """Run one call.
 
-        Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, ScriptError.
+        Raises RedisUnreachable, RedisFull, ReadOnly, UnrecognizedData, CoordqError (script-error).
         """
         packed = self._encoder.pack(call)
         if call.replicas:
@@ -356,7 +356,8 @@ def open_engine(
     """Open a namespace. See `coordq.engine.redis_url` for what `url` may be.
 
     redis_timeout_s: how long a call is repeated after a lost connection; None for ever. Raises
-    InvalidURL, RedisUnreachable, RedisAccessDenied, ServerTooOld, EvictionEnabled, SchemaMismatch.
+    InvalidInput (invalid-url), RedisUnreachable, RedisAccessDenied, UnsafeServer (server-too-old,
+    eviction-enabled), SchemaMismatch.
     """
     engine = Engine(parse(url, namespace=namespace), redis_timeout_s=redis_timeout_s, name=name)
     try:

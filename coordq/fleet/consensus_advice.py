@@ -107,8 +107,8 @@ def advise_consensus(
     one of these three, or up to two agents, no strategy is needed, unless agents may lie or
     `tolerate` asks for voters.
 
-    Raises UnsatisfiableRequirements where no strategy fits, with what would be `possible`, and
-    InvalidOption.
+    Raises InvalidInput (unsatisfiable-requirements) where no strategy fits, with what would be
+    `possible`, and InvalidOption.
     """
     flags = (independent, one_machine, fixed_sequence, static_group)
     needs = ConsensusRequirements(agents, faults, consistency, tolerate, on_partition, *flags)

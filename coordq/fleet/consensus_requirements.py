@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from coordq.errors import InvalidOption, UnsatisfiableRequirements
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.number_validation import whole
 
 FAULTS: Final = ("crash", "byzantine")
@@ -36,7 +36,7 @@ class ConsensusRequirements:
 
 
 def check_requirements(needs: ConsensusRequirements) -> None:
-    """Raise InvalidOption for a bad value, UnsatisfiableRequirements where no strategy fits."""
+    """Raise InvalidOption for a bad value, InvalidInput where no strategy fits."""
     _check_values(needs)
     _check_feasible(needs)
 
@@ -57,7 +57,7 @@ def _check_values(needs: ConsensusRequirements) -> None:
 
 
 def _check_feasible(needs: ConsensusRequirements) -> None:
-    """Raise UnsatisfiableRequirements where no strategy fits."""
+    """Raise InvalidInput (unsatisfiable-requirements) where no strategy fits."""
     if needs.on_partition == "available" and needs.consistency != "eventual":
         raise _unsatisfiable(
             f"Nothing is both {needs.consistency} and available on every side of a network "
@@ -124,7 +124,9 @@ def _check_crash(needs: ConsensusRequirements) -> None:
         )
 
 
-def _unsatisfiable(text: str, *possible: str) -> UnsatisfiableRequirements:
-    return UnsatisfiableRequirements(
-        f"{text} Possible: {'; '.join(possible)}.", possible=list(possible)
+def _unsatisfiable(text: str, *possible: str) -> InvalidInput:
+    return InvalidInput(
+        f"{text} Possible: {'; '.join(possible)}.",
+        code="unsatisfiable-requirements",
+        possible=list(possible),
     )

@@ -25,7 +25,7 @@ from pydantic_core import ErrorDetails
 
 from coordq.config_file import unknown_key
 from coordq.engine.gossip.addresses import parse_bind, parse_member_address, parse_seeds
-from coordq.errors import InvalidFleetFile, InvalidName
+from coordq.errors import InvalidInput, is_error
 from coordq.file_reader import parse, read_text
 from coordq.fleet.fleet_file_fields import (
     DAY_S,
@@ -246,7 +246,10 @@ class FleetFile(Table):
 
 
 def read_file(path: Path, variables: Mapping[str, str]) -> FleetFile:
-    """Read a fleet file; `variables` are the values of ${NAME}. Raises InvalidFleetFile."""
+    """Read a fleet file; `variables` are the values of ${NAME}.
+
+    Raises InvalidInput (invalid-fleet-file).
+    """
     try:
         text = read_text(path)
     except ValueError as error:
@@ -255,7 +258,7 @@ def read_file(path: Path, variables: Mapping[str, str]) -> FleetFile:
 
 
 def parse_file(text: str, path: Path, variables: Mapping[str, str]) -> FleetFile:
-    """Parse the text of the fleet file at `path`. Raises InvalidFleetFile."""
+    """Parse the text of the fleet file at `path`. Raises InvalidInput (invalid-fleet-file)."""
     try:
         raw = parse(text, ".toml")
     except ValueError as error:
@@ -276,13 +279,17 @@ def _check_names(path: Path, groups: Any) -> None:
             raise _invalid(path, f"{place} is not a group: write [supervisor]")
         try:
             check_short_name("group", name)
-        except InvalidName as error:
+        except InvalidInput as error:
+            if not is_error(error, "invalid-name"):
+                raise
             raise _invalid(path, f"{place} {error}") from error
 
 
-def _invalid(path: Path, *problems: str) -> InvalidFleetFile:
+def _invalid(path: Path, *problems: str) -> InvalidInput:
     shown = f" {problems[0]}" if len(problems) == 1 else "\n  " + "\n  ".join(problems)
-    return InvalidFleetFile(f"{path}:{shown}", file=str(path), problems=list(problems))
+    return InvalidInput(
+        f"{path}:{shown}", code="invalid-fleet-file", file=str(path), problems=list(problems)
+    )
 
 
 def _sentence(error: ErrorDetails) -> str:

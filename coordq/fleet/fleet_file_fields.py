@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 from pydantic import PlainValidator, ValidationInfo
 
 from coordq.config_file import VARIABLE_NAME, read_duration, substitute
-from coordq.errors import InvalidName
+from coordq.errors import InvalidInput, is_error
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
 from coordq.suggestions import did_you_mean
@@ -29,11 +29,15 @@ _NAMED_ELSEWHERE: Final = {
 
 
 def check_short_name(kind: str, text: object) -> str:
-    """Return `text` if it is a valid name of a fleet, group or zone. Raises InvalidName."""
+    """Return `text` if it is a valid name of a fleet, group or zone.
+
+    Raises InvalidInput (invalid-name).
+    """
     name = check_name(kind, text)
     if ":" in name or len(name) > NAME_MAX:
-        raise InvalidName(
+        raise InvalidInput(
             f"{kind} name {name!r} is not allowed: write at most {NAME_MAX} characters, no ':'.",
+            code="invalid-name",
             kind=kind,
             name=name,
         )
@@ -101,14 +105,18 @@ def _text(value: Any) -> str:
 def _name(value: Any) -> str:
     try:
         return check_short_name("name", value)
-    except InvalidName as error:
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
         raise ValueError(str(error)) from error
 
 
 def _namespace(value: Any) -> str:
     try:
         return check_name("namespace", value)
-    except InvalidName as error:
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
         raise ValueError(str(error)) from error
 
 
@@ -136,7 +144,9 @@ def _queue(text: str, expected: str) -> tuple[str, int]:
         raise ValueError(f"the weight in {text!r} is not from 1 to 1000; {expected}")
     try:
         return check_name("queue", name), int(weight)
-    except InvalidName as error:
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
         raise ValueError(f"{error} Or {expected}") from error
 
 

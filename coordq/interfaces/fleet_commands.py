@@ -10,7 +10,7 @@ from coordq import errors
 from coordq.clock import monotonic
 from coordq.engine import keys
 from coordq.engine.sync_engine import Engine
-from coordq.errors import CoordqError, FleetNotFound, WaitTimeout
+from coordq.errors import CoordqError, NotFound, WaitTimeout
 from coordq.fleet.spawner_registry import list_spawners, reply_inbox_name, send_spawner_command
 from coordq.json_fields import read_json
 
@@ -29,7 +29,7 @@ def send_fleet_command(
     """Send a command, and return the name of the fleet and the result.
 
     fleet: may be empty if only one runs. on_progress: called with each message before the result.
-    Raises FleetNotFound, WaitTimeout, or the error of the command.
+    Raises NotFound (fleet-not-found), WaitTimeout, or the error of the command.
     """
     name = _fleet_name(engine, fleet)
     command_id = secrets.token_hex(8)
@@ -67,17 +67,24 @@ def _next_answer(engine: Engine, key: str, deadline: float | None) -> dict[str, 
 
 
 def _fleet_name(engine: Engine, fleet: str) -> str:
-    """The name of the fleet to control. Raises FleetNotFound."""
+    """The name of the fleet to control. Raises NotFound (fleet-not-found)."""
     names = [str(facts["name"]) for facts in engine.run(list_spawners()) if facts.get("name")]
     if not names:
-        raise FleetNotFound("No fleet runs in this namespace: start one with coordq fleet up.")
+        raise NotFound(
+            "No fleet runs in this namespace: start one with coordq fleet up.",
+            code="fleet-not-found",
+        )
     if fleet and fleet not in names:
-        raise FleetNotFound(
-            f"No fleet {fleet!r} runs; there are: {', '.join(names)}.", fleets=names
+        raise NotFound(
+            f"No fleet {fleet!r} runs; there are: {', '.join(names)}.",
+            code="fleet-not-found",
+            fleets=names,
         )
     if not fleet and len(names) > 1:
-        raise FleetNotFound(
-            f"Several fleets run: {', '.join(names)}. Select one with --name.", fleets=names
+        raise NotFound(
+            f"Several fleets run: {', '.join(names)}. Select one with --name.",
+            code="fleet-not-found",
+            fleets=names,
         )
     return fleet or names[0]
 
@@ -87,9 +94,10 @@ def _check_running(engine: Engine, name: str) -> None:
         raise _fleet_ended(name)
 
 
-def _fleet_ended(name: str) -> FleetNotFound:
-    return FleetNotFound(
+def _fleet_ended(name: str) -> NotFound:
+    return NotFound(
         f"The fleet {name!r} ended before it answered; its workers finish their running tasks.",
+        code="fleet-not-found",
         fleet=name,
     )
 

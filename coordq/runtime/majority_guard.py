@@ -30,7 +30,10 @@ _log = logging.getLogger("coordq.consensus")
 
 
 class MajorityGuard:
-    """Watches all shards for one process. Raises InvalidURL, and for a missing extra."""
+    """Watches all shards for one process.
+
+    Raises InvalidInput (invalid-url), and for a missing extra.
+    """
 
     def __init__(self, engine: AsyncEngine, url: str, *, name: str) -> None:
         self._engine = engine

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, runtime_checkable
 
-from coordq.errors import InvalidEmbedding, InvalidSetting
+from coordq.errors import CoordqError, InvalidSetting
 from coordq.similarity.lexical import LexicalEmbedder
 from coordq.similarity.sentence_encoder import SentenceEncoder, installed
 
@@ -87,7 +87,7 @@ def available() -> tuple[str, ...]:
 
 
 def embedded(embedder: Embedder, texts: Sequence[str], dimensions: int | None = None) -> Matrix:
-    """Embed texts, and validate the vectors. Raises InvalidEmbedding."""
+    """Embed texts, and validate the vectors. Raises CoordqError (invalid-embedding)."""
     import numpy as np
 
     if isinstance(embedder, LexicalEmbedder):  # its vectors are always valid
@@ -111,9 +111,10 @@ def embedded(embedder: Embedder, texts: Sequence[str], dimensions: int | None = 
     return matrix
 
 
-def _invalid(embedder: Embedder, what: str) -> InvalidEmbedding:
-    return InvalidEmbedding(
+def _invalid(embedder: Embedder, what: str) -> CoordqError:
+    return CoordqError(
         f"The embedder {embedder.name} {what}. It must return a vector for each text, all of the "
         "same length.",
+        code="invalid-embedding",
         embedder=embedder.name,
     )

@@ -7,7 +7,7 @@ from collections.abc import Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
-from coordq.errors import CoordqError, NoDurableContext
+from coordq.errors import CoordqError, Refused
 from coordq.ids import child_id, new_id
 from coordq.progress import Progress
 from coordq.work.claim import Claim
@@ -151,7 +151,9 @@ class _Recorder:
         return task_id
 
     async def add_tasks(self, claim: Any, steps: Sequence[Any], edges: Sequence[Any], /) -> None:
-        raise NoDurableContext("A FakeContext has no flow: use a worker.", what="add_tasks")
+        raise Refused(
+            "A FakeContext has no flow: use a worker.", code="no-durable-context", what="add_tasks"
+        )
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
         """Do nothing: the given results never expire."""

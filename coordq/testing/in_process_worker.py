@@ -15,7 +15,7 @@ from coordq.background_tasks import BackgroundTasks
 from coordq.client import arguments
 from coordq.client.async_client import AsyncClient
 from coordq.client.client import Client
-from coordq.errors import InvalidAgent, InvalidOption, WaitTimeout
+from coordq.errors import InvalidInput, InvalidOption, WaitTimeout
 from coordq.runtime.worker.child_process import ChildProcess
 from coordq.runtime.worker.ipc import Message
 from coordq.runtime.worker.settings import WorkerSettings, unique_name
@@ -41,7 +41,8 @@ class InProcessWorker:
     concurrency: how many tasks run at once.
     drain_timeout: seconds for which running tasks may go on when the block ends.
 
-    Raises InvalidOption; on entering InvalidAgent and the errors of `coordq.connect`.
+    Raises InvalidOption; on entering InvalidInput (invalid-agent) and the errors of
+    `coordq.connect`.
     """
 
     def __init__(
@@ -138,7 +139,9 @@ class _WorkerThread(Worker):
         wait(either, return_when=FIRST_COMPLETED)
         if not self._serving.done():
             self.ended.result()
-            raise InvalidAgent(f"The worker did not start: {self._child_pool.failure}")
+            raise InvalidInput(
+                f"The worker did not start: {self._child_pool.failure}", code="invalid-agent"
+            )
 
     def stop(self, stage: ShutdownStage) -> None:
         """Shut down from this stage on, and wait until the thread has ended."""

@@ -97,7 +97,8 @@ def send_signal(
     value: JSON that they receive. ttl: seconds (or a timedelta) during which tasks that wait later
         receive it too. nonce: the same for all pages and shards of one signal.
 
-    Raises InvalidName, InvalidInput, PayloadTooLarge. The reply raises Conflict: too many are kept.
+    Raises InvalidInput (invalid-name), InvalidInput, PayloadTooLarge. The reply raises Conflict:
+    too many are kept.
     """
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not is_number(seconds):

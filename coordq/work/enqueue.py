@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from coordq.engine.call import Argument, Call
 from coordq.engine.replication import WAIT_S, replicated
-from coordq.errors import DuplicateTask, NotReplicated, QueueFull, ScriptError
+from coordq.errors import CoordqError, DuplicateTask, NotReplicated, QueueFull
 from coordq.ids import shard_of
 from coordq.work.options import TaskTemplate
 
@@ -135,7 +135,10 @@ def _read_one(request: TaskRequest, reply: bytes) -> EnqueueResult:
     if reply == b"!":
         return EnqueueResult(request.id, shed=True)
     if reply[:1] != b"=":
-        raise ScriptError(f"work/enqueue answered {reply!r}, which this version does not know.")
+        raise CoordqError(
+            f"work/enqueue answered {reply!r}, which this version does not know.",
+            code="script-error",
+        )
     return EnqueueResult(reply[1:].decode(), created=False)
 
 

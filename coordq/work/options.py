@@ -9,7 +9,7 @@ from dataclasses import dataclass, fields, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.errors import InvalidOption, InvalidTime
+from coordq.errors import InvalidOption
 from coordq.ids import is_id
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
@@ -115,7 +115,7 @@ class TaskOptions:
         _check(self)
 
     def merge(self, **changes: Any) -> TaskOptions:
-        """A copy with `changes`. Raises InvalidOption, InvalidTime, InvalidName."""
+        """A copy with `changes`. Raises InvalidOption, InvalidInput (invalid-name)."""
         if not changes:
             return self
         _refuse_unknown(changes)
@@ -147,21 +147,29 @@ def _refuse_unknown(given: Mapping[str, Any]) -> None:
 
 
 def to_seconds(option: str, value: object, *, zero: bool = True) -> float:
-    """Convert a length of time to seconds. Raises InvalidTime when it makes no sense."""
+    """Convert a length of time to seconds.
+
+    Raises InvalidOption (invalid-time) when it makes no sense.
+    """
     if isinstance(value, timedelta):
         value = value.total_seconds()
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise InvalidTime(
+        raise InvalidOption(
             f"{option}={value!r}: give seconds or a timedelta, not {type(value).__name__}.",
+            code="invalid-time",
             option=option,
         )
     if abs(value) > 10**18:
         value = math.inf if value > 0 else -math.inf
     if math.isnan(value) or value < 0 or (value == 0 and not zero):
-        raise InvalidTime(f"{option}={value!r}: a time must not be negative.", option=option)
+        raise InvalidOption(
+            f"{option}={value!r}: a time must not be negative.", code="invalid-time", option=option
+        )
     if value > DURATION_MAX_S:
-        raise InvalidTime(
-            f"{option}={value!r} is more than ten years: the unit is seconds.", option=option
+        raise InvalidOption(
+            f"{option}={value!r} is more than ten years: the unit is seconds.",
+            code="invalid-time",
+            option=option,
         )
     return float(value)
 
@@ -283,16 +291,21 @@ def _check_headers(headers: object) -> None:
 
 
 def to_unix_ms(at: object) -> int:
-    """Convert a point in time to milliseconds since 1970. Raises InvalidTime."""
+    """Convert a point in time to milliseconds since 1970. Raises InvalidOption (invalid-time)."""
     if isinstance(at, datetime):
         if at.tzinfo is None:
-            raise InvalidTime(
+            raise InvalidOption(
                 f"at={at!r} has no time zone: use datetime.now(timezone.utc) or astimezone().",
+                code="invalid-time",
                 option="at",
             )
         at = at.timestamp()
     if not is_number(at, 0, 2**33):
-        raise InvalidTime(f"at={at!r}: give an aware datetime or seconds since 1970.", option="at")
+        raise InvalidOption(
+            f"at={at!r}: give an aware datetime or seconds since 1970.",
+            code="invalid-time",
+            option="at",
+        )
     return int(at * 1000)
 
 
@@ -343,7 +356,7 @@ class TaskTemplate:
 
 
 def make_template(name: str, options: TaskOptions) -> TaskTemplate:
-    """Make the template for tasks called `name`. Raises InvalidName."""
+    """Make the template for tasks called `name`. Raises InvalidInput (invalid-name)."""
     check_name("task", name)
     unique = unique_digest(name, options.unique) if options.unique is not None else ""
     headers = dict(options.headers or {})

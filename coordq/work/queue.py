@@ -136,7 +136,7 @@ def set_queue_options(
 ) -> Call[Queue]:
     """Set options of a queue on one shard, by the names of its fields; None: leave it unchanged.
 
-    The reply is this shard's part of the queue. Raises InvalidOption, InvalidName.
+    The reply is this shard's part of the queue. Raises InvalidOption, InvalidInput (invalid-name).
     """
     check_name("queue", name)
     chosen = _checked(settings)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from coordq.engine.call import Call
-from coordq.errors import SpawnKeyReused, StaleClaim, TaskCancelled
+from coordq.errors import InvalidInput, StaleClaim, TaskCancelled
 from coordq.ids import shard_of
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.spawn_digest import spawn_digest
@@ -21,8 +21,8 @@ def as_spawn(
     """Turn a call that enqueues one task, or adds it to a flow, into one that spawns it.
 
     claim_key: `id|fence` of the parent. strict: another task that holds the child's unique key
-    does not count as the child. The reply also raises SpawnKeyReused, StaleClaim, and
-    TaskCancelled when the parent is being cancelled.
+    does not count as the child. The reply also raises InvalidInput (spawn-key-reused), StaleClaim,
+    and TaskCancelled when the parent is being cancelled.
     """
     mode = ("d" if child.detached else "a") + ("!" if strict else "")
     request = f"{claim_key} {task_id} {mode} {spawn_digest(child.task, child.args)} {child.key}"
@@ -61,13 +61,14 @@ def keep_tasks(claim_key: str, ids: Sequence[str]) -> Call[bool]:
     return Call("work/keep_tasks", shard_of(claim_key), (claim_key, *ids), bool)
 
 
-def key_reused(child: SpawnRequest, first_id: str) -> SpawnKeyReused:
+def key_reused(child: SpawnRequest, first_id: str) -> InvalidInput:
     """The error for a key that belongs to a child with another name or other arguments."""
     origin = "" if child.has_key else ", which follows from the order of calls,"
-    return SpawnKeyReused(
+    return InvalidInput(
         f"ctx.spawn: the key {child.key!r}{origin} belongs to task {first_id}, which has another "
         "name or other arguments. Give each child its own key=, and keep values that differ from "
         "run to run, such as the time, in a checkpoint.",
+        code="spawn-key-reused",
         key=child.key,
         id=first_id,
     )

@@ -18,14 +18,17 @@ class TaskTemplateCache:
         self._by_options: dict[Any, TaskTemplate] = {}
 
     def get_default(self, name: str) -> TaskTemplate:
-        """The template for tasks called `name` without options. Raises InvalidName."""
+        """The template for tasks called `name` without options.
+
+        Raises InvalidInput (invalid-name).
+        """
         found = self._by_name.get(name) if type(name) is str else None
         return found or self._remember(self._by_name, name, make_template(name, DEFAULTS))
 
     def get(self, name: str, options: Mapping[str, Any]) -> TaskTemplate:
         """The template for a task name and options.
 
-        Raises InvalidOption, InvalidTime, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         try:
             # with the types, since 1 == True: an invalid value must not find a valid one

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from coordq.engine.call import Call
-from coordq.errors import InvalidLimit
+from coordq.errors import InvalidInput
 from coordq.json_fields import JSONFields
 from coordq.names import check_name
 from coordq.number_validation import is_number
@@ -41,10 +41,11 @@ class TenantPage:
 
 
 def check_weight(weight: object) -> float:
-    """Return `weight` if it is allowed. Raises InvalidLimit if not."""
+    """Return `weight` if it is allowed. Raises InvalidInput (invalid-limit) if not."""
     if not is_number(weight, WEIGHT_MIN, WEIGHT_MAX):
-        raise InvalidLimit(
+        raise InvalidInput(
             f"weight={weight!r}: give a number from {WEIGHT_MIN} to {WEIGHT_MAX}; 1 is usual.",
+            code="invalid-limit",
             field="weight",
         )
     return float(weight)
@@ -79,7 +80,7 @@ def list_tenants(shard: int, cursor: str = "0") -> Call[TenantPage]:
 
 
 def get_tenant(shard: int, name: str) -> Call[TenantView | None]:
-    """Read one tenant from a shard, or None. Raises InvalidName."""
+    """Read one tenant from a shard, or None. Raises InvalidInput (invalid-name)."""
 
     def read(reply: Any) -> TenantView | None:
         found = _read(reply).tenants
@@ -91,7 +92,7 @@ def get_tenant(shard: int, name: str) -> Call[TenantView | None]:
 def set_tenant_weight(shard: int, name: str, weight: float, *, queue: str = "") -> Call[bool]:
     """Set a tenant's weight on a shard, in one queue or in all. It takes effect at once.
 
-    The reply is whether it had a weight there. Raises InvalidName, InvalidLimit.
+    The reply is whether it had a weight there. Raises InvalidInput (invalid-name, invalid-limit).
     """
     args = (check_name("tenant", name), repr(check_weight(weight)), _check_queue(queue))
     return Call("work/set_tenant_weight", shard, args, bool)

@@ -31,7 +31,7 @@ local function make_waits()
   function waits.cycle_error(path)
     local SHOWN_MAX = 20
     local way = table.concat(path, ', which waits for ', 1, math.min(#path, SHOWN_MAX))
-    return { type = 'DependencyCycle', reason = 'dependency-cycle', path = path, message = 'it would wait for ' .. way }
+    return { type = 'Refused (dependency-cycle)', reason = 'dependency-cycle', path = path, message = 'it would wait for ' .. way }
   end
 
   -- Returns a stored wait, or nil when it is invalid.

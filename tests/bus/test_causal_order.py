@@ -21,7 +21,6 @@ from coordq.causal_clock import (
     MissingMessage,
     read_clock,
 )
-from coordq.errors import InvalidName
 from tests.bus.causal_histories import (
     CHANNELS,
     OrderedConsumer,
@@ -31,6 +30,7 @@ from tests.bus.causal_histories import (
     publish_history,
     steps,
 )
+from tests.raising import raises_code
 
 channel_sets = st.sets(st.sampled_from(CHANNELS), min_size=1).map(frozenset)
 
@@ -362,7 +362,7 @@ def test_malformed_clocks_are_refused(words: Any) -> None:
 @pytest.mark.parametrize("name", ["", "a b", "a.b", "ä", "x" * 41, 7, None])
 def test_names_of_publishers_are_checked(name: Any) -> None:
     """They are part of every clock."""
-    with pytest.raises(InvalidName) as refused:
+    with raises_code("invalid-name") as refused:
         CausalContext(name)
 
     assert refused.value.code == "invalid-name"

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 import coordq
 from coordq import causal_clock
 from coordq.causal_clock import PUBLISHERS_MAX, TIME_MAX, CausalContext, VectorClock, read_clock
-from coordq.errors import InvalidMessage
 from tests.bus.causal_histories import ReceivedMessage, Step, publish_history, steps
+from tests.raising import raises_code
 
 
 def answers(history: list[Step]) -> Counter[str]:
@@ -111,7 +111,7 @@ def test_received_messages_are_compared_and_logged(
     assert got[2].compare(got[0]) is coordq.CausalRelation.AFTER
     assert f"published {got[1].id} in t: {bob.publisher}#1 [{ada.publisher}=" in caplog.text
     assert f"{cy.publisher} saw in t: {got[1].clock}" in caplog.text
-    with pytest.raises(InvalidMessage, match="not a message"):
+    with raises_code("invalid-message", match="not a message"):
         got[0].compare(delivery)  # type: ignore[arg-type]
 
 

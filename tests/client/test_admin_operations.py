@@ -6,8 +6,9 @@ import pytest
 
 import coordq
 from coordq import Client, TaskState
-from coordq.errors import Conflict, InvalidOption, QueueNotFound, WorkerNotFound
+from coordq.errors import Conflict, InvalidOption
 from tests.client.manual_worker import claim_task, claim_tasks, fail, succeed
+from tests.raising import raises_code
 
 
 def make_dead_letters(client: Client, amount: int = 1, queue: str = "default") -> list[str]:
@@ -136,7 +137,7 @@ def test_a_purge_cancels_the_backlog(client: Client) -> None:
 
 def test_purging_an_unknown_queue_is_an_error(client: Client) -> None:
     """Zero purged would hide a typing mistake."""
-    with pytest.raises(QueueNotFound):
+    with raises_code("queue-not-found"):
         client.queues.purge("mial")
 
 
@@ -169,5 +170,5 @@ async def test_the_async_client_has_the_same_operations(client: Client, url: str
 
 def test_draining_an_unknown_worker_is_an_error(client: Client) -> None:
     """The command would otherwise be lost silently."""
-    with pytest.raises(WorkerNotFound, match="alive: none"):
+    with raises_code("worker-not-found", match="alive: none"):
         client.workers.drain("unknown-worker")

@@ -10,7 +10,7 @@ import pytest
 
 import coordq
 from coordq.client.client import Client
-from coordq.errors import CoordqError, InvalidName, InvalidOption, ReadOnly, Refused, WorkerNotFound
+from coordq.errors import CoordqError, InvalidOption, ReadOnly, Refused
 from coordq.fleet.election import LeaderCandidate, acquire_leadership, publish_epoch
 from coordq.fleet.leader_reports import set_leader_report
 from coordq.fleet.membership.member_list import (
@@ -20,6 +20,7 @@ from coordq.fleet.membership.member_list import (
     update_members,
 )
 from coordq.work.heartbeat import HeartbeatRequest, heartbeat
+from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 
 HEARTBEAT_MS = 20_000
@@ -129,9 +130,9 @@ def test_an_unknown_worker_cannot_be_forgotten(client: Client, shard: ShardClien
     """The error lists the known workers."""
     add_worker(shard, "w1")
 
-    with pytest.raises(WorkerNotFound, match="there are: w1"):
+    with raises_code("worker-not-found", match="there are: w1"):
         client.fleet.forget("w2")
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         client.fleet.forget("no such name")
 
 

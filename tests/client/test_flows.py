@@ -10,17 +10,10 @@ import pytest
 import coordq
 from coordq import Client, Flow
 from coordq.engine import keys
-from coordq.errors import (
-    Conflict,
-    FlowEnded,
-    FlowFailed,
-    FlowNotFound,
-    InvalidFlow,
-    TaskNotFound,
-    WaitTimeout,
-)
+from coordq.errors import Conflict, FlowFailed, FlowNotFound, InvalidFlow, TaskNotFound, WaitTimeout
 from coordq.work.flow.status.queries import get_graph_page
 from tests.client.manual_worker import claim_task, claim_tasks, fail, finish_task, succeed
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 
@@ -193,7 +186,7 @@ def test_a_cancelled_flow_starts_nothing_new(client: Client) -> None:
 
     with pytest.raises(FlowFailed, match="was cancelled"):
         handle.result(timeout=60)
-    with pytest.raises(FlowEnded):
+    with raises_code("flow-ended"):
         handle.cancel()
 
 
@@ -243,7 +236,7 @@ def test_a_client_adds_steps_to_a_running_flow(client: Client) -> None:
     for result in (1, 2, 3):
         succeed(client, claim_task(client), result)
     assert handle.result(timeout=60) == {"c": 3}
-    with pytest.raises(FlowEnded):
+    with raises_code("flow-ended"):
         client.flows.add_tasks(handle.id, chain("d"))
 
 

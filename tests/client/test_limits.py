@@ -10,9 +10,9 @@ import pytest
 
 import coordq
 from coordq import Client
-from coordq.errors import InvalidLimit, LimitNotFound
 from coordq.ids import shard_of
 from coordq.work.claim import claim
+from tests.raising import raises_code
 from tests.work.shard_client import claim_request
 from tests.work.shards.sharded_namespace import ShardedNamespace
 
@@ -41,16 +41,16 @@ def test_an_unknown_limit_lists_the_known_ones(client: Client) -> None:
     """A misspelt name is found at once."""
     client.limits.set("openai", rate="100/min")
 
-    with pytest.raises(LimitNotFound, match="openai"):
+    with raises_code("limit-not-found", match="openai"):
         client.limits.get("opneai")
-    with pytest.raises(LimitNotFound, match="openai"):
+    with raises_code("limit-not-found", match="openai"):
         client.limits.delete("opneai")
 
 
 @pytest.mark.parametrize("seconds", [0, -1, float("inf"), "5", True, timedelta(days=400)])
 def test_an_invalid_pause_duration_is_refused(client: Client, seconds: Any) -> None:
     """A duration must be positive and bounded; an indefinite pause has none."""
-    with pytest.raises(InvalidLimit):
+    with raises_code("invalid-limit"):
         client.limits.pause("openai", seconds)
 
 

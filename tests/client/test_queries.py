@@ -10,8 +10,9 @@ import pytest
 import coordq
 from coordq import Client, TaskState
 from coordq.engine import keys
-from coordq.errors import InvalidOption, QueueNotFound, TaskNotFound, UnrecognizedData
+from coordq.errors import InvalidOption, TaskNotFound, UnrecognizedData
 from tests.client.manual_worker import claim_task, fail, finish_task, report_output, succeed
+from tests.raising import raises_code
 
 
 @pytest.fixture
@@ -157,7 +158,7 @@ def test_an_unknown_queue_is_not_found(client: Client) -> None:
     """The error lists the queues there are: most wrong names are typing mistakes."""
     client.tasks.enqueue("job", queue="mail")
 
-    with pytest.raises(QueueNotFound, match="there are: mail"):
+    with raises_code("queue-not-found", match="there are: mail"):
         client.queues.get("mial")
 
 

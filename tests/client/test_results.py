@@ -10,8 +10,9 @@ import pytest
 
 import coordq
 from coordq import Client, TaskState
-from coordq.errors import InvalidTime, TaskCancelled, TaskFailed, TaskNotFound, WaitTimeout
+from coordq.errors import TaskCancelled, TaskFailed, TaskNotFound, WaitTimeout
 from tests.client.manual_worker import claim_task, claim_tasks, fail, is_awaited, succeed
+from tests.raising import raises_code
 from tests.waiting import wait_until, wait_until_async
 
 
@@ -97,7 +98,7 @@ def test_run_enqueues_and_waits(client: Client) -> None:
 
 def test_run_refuses_a_bad_wait_before_it_enqueues(client: Client) -> None:
     """A bad argument leaves nothing half done."""
-    with pytest.raises(InvalidTime):
+    with raises_code("invalid-time"):
         client.tasks.run("job", wait_timeout=-1)
 
     assert client.stats().queues == ()
@@ -213,7 +214,7 @@ async def test_an_async_wait_ends_after_its_timeout(url: str) -> None:
 async def test_async_run_refuses_a_bad_wait_before_it_enqueues(client: Client, url: str) -> None:
     """An invalid argument leaves no task behind."""
     async with coordq.connect_async(url) as aclient:
-        with pytest.raises(InvalidTime):
+        with raises_code("invalid-time"):
             await aclient.tasks.run("job", wait_timeout=-1)
 
     assert client.stats().queues == ()

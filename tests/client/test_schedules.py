@@ -8,10 +8,11 @@ import pytest
 
 import coordq
 from coordq import Client, TaskState
-from coordq.errors import Conflict, InvalidOption, QueueFull, ReadOnly, ScheduleNotFound
+from coordq.errors import Conflict, InvalidOption, QueueFull, ReadOnly
 from coordq.ids import shard_of
 from coordq.work.schedules import store
 from coordq.work.shards.placement import shard_of_schedule
+from tests.raising import raises_code
 
 
 def test_the_lifecycle_of_a_schedule(client: Client) -> None:
@@ -43,7 +44,7 @@ async def test_the_async_client_behaves_the_same(url: str) -> None:
         assert (await client.schedules.resume("s")).next_ms == added.next_ms
         assert len(await client.schedules.next_runs("s", 3)) == 3
         await client.schedules.delete("s")
-        with pytest.raises(ScheduleNotFound):
+        with raises_code("schedule-not-found"):
             await client.schedules.get("s")
 
 

@@ -13,15 +13,9 @@ import pytest
 import coordq
 from coordq import Client, CoordqError
 from coordq.engine import keys
-from coordq.errors import (
-    EvictionEnabled,
-    RedisAccessDenied,
-    RedisFull,
-    RedisUnreachable,
-    ServerTooOld,
-    UnrecognizedData,
-)
+from coordq.errors import RedisAccessDenied, RedisFull, RedisUnreachable, UnrecognizedData
 from tests.client.manual_worker import claim_task, claim_tasks, succeed
+from tests.raising import raises_code
 from tests.servers import HOST, Server, free_port
 
 INVALID_URLS = {
@@ -128,7 +122,7 @@ def test_a_wrong_password_is_access_denied(new_server: Callable[..., Server]) ->
 def test_a_server_that_evicts_is_refused(new_server: Callable[..., Server]) -> None:
     """A Redis that deletes keys when full would lose tasks in silence."""
     server = new_server(maxmemory="50mb", maxmemory_policy="allkeys-lru")
-    with pytest.raises(EvictionEnabled, match="noeviction"):
+    with raises_code("eviction-enabled", match="noeviction"):
         coordq.connect(server.url)
 
 
@@ -158,7 +152,7 @@ def old_server_url() -> Iterator[str]:
 
 def test_a_server_that_is_too_old_is_refused(old_server_url: str) -> None:
     """The error comes at connect and names the version, instead of a script error later."""
-    with pytest.raises(ServerTooOld, match=r"5\.0\.14"):
+    with raises_code("server-too-old", match=r"5\.0\.14"):
         coordq.connect(old_server_url, redis_timeout=60)
 
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 import coordq
-from coordq.errors import InvalidLimit, InvalidName, TenantNotFound
 from coordq.work.tenants import TenantView
+from tests.raising import raises_code
 
 
 def test_a_tenant_is_listed_after_its_first_task(client: coordq.Client) -> None:
@@ -47,23 +45,23 @@ def test_a_weight_may_apply_to_one_queue(sharded_url: str) -> None:
         client.tenants.delete("acme", queue="mail")
 
         assert client.tenants.get("acme").queues == {}
-        with pytest.raises(TenantNotFound, match="no weight of its own at queue 'mail'"):
+        with raises_code("tenant-not-found", match="no weight of its own at queue 'mail'"):
             client.tenants.delete("acme", queue="mail")
-        with pytest.raises(InvalidName):
+        with raises_code("invalid-name"):
             client.tenants.set_weight("acme", 1, queue="no spaces")
 
 
 def test_an_unknown_tenant_is_not_found(client: coordq.Client) -> None:
     """Both `get` and `delete` name the command that lists tenants."""
     for attempt in (client.tenants.get, client.tenants.delete):
-        with pytest.raises(TenantNotFound, match="coordq queue tenant list") as caught:
+        with raises_code("tenant-not-found", match="coordq queue tenant list") as caught:
             attempt("nobody")
         assert caught.value.facts == {"tenant": "nobody"}
 
 
 def test_a_bad_weight_changes_nothing(client: coordq.Client) -> None:
     """It is refused before any shard is written."""
-    with pytest.raises(InvalidLimit):
+    with raises_code("invalid-limit"):
         client.tenants.set_weight("acme", 0)
 
     assert client.tenants.list() == []

@@ -11,7 +11,7 @@ import pytest
 
 import coordq
 from coordq import Client
-from coordq.errors import InvalidTime
+from coordq.errors import InvalidOption, is_error
 from tests.client.manual_worker import claim_task, succeed
 
 pytestmark = pytest.mark.filterwarnings(
@@ -41,7 +41,9 @@ def test_an_error_in_one_thread_leaves_the_others_alone(client: Client) -> None:
     def enqueue(number: int) -> bool:
         try:
             client.tasks.enqueue("job", delay=-1 if number % 2 else 0)
-        except InvalidTime:
+        except InvalidOption as error:
+            if not is_error(error, "invalid-time"):
+                raise
             return False
         return True
 

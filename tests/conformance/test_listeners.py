@@ -9,9 +9,10 @@ import pytest
 
 from coordq import Agent, Client, ConsumerGroup, Context, Retry, connect
 from coordq.client.operations.audit import run
-from coordq.errors import AskFailed, QuestionCycle
+from coordq.errors import AskFailed
 from coordq.testing import InProcessWorker
 from tests.bus.bus_shard import BusShard
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 TOPICS = [f"said.n{number}" for number in range(8)]
@@ -102,7 +103,7 @@ def test_two_versions_answer_questions(client: Client) -> None:
         assert client.bus.ask("topic:hard", None, timeout=120) == 20
         with pytest.raises(AskFailed, match="no listener"):
             client.bus.ask("ada", 1, kind="unknown", timeout=120)
-        with pytest.raises(QuestionCycle):
+        with raises_code("question-cycle"):
             client.bus.ask("ada", 1, kind="self", timeout=120)
 
 

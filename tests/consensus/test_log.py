@@ -18,14 +18,9 @@ from coordq.client.consensus.log_cursor import LogCursor
 from coordq.client.consensus.log_slots import LogSlots
 from coordq.client.consensus.log_writer import LogWriter
 from coordq.consensus.log import search_slots
-from coordq.errors import (
-    Conflict,
-    InvalidOption,
-    LogFull,
-    LogTrimmed,
-    OutcomeUnknown,
-)
+from coordq.errors import Conflict, InvalidOption, OutcomeUnknown
 from tests.consensus.unreliable_link import two_links
+from tests.raising import raises_code
 
 one_store = pytest.mark.parametrize("store_kind", ["redis"], indirect=True)
 
@@ -168,7 +163,7 @@ def test_trim_keeps_indexes_and_never_skips_silently(consensus: ConsensusGroup) 
 
     assert list(log.read()) == list(log.read(after=5)) == [coordq.LogEntry(6, 6)]
     for reader in (slow, log.read(after=4)):
-        with pytest.raises(LogTrimmed, match="trimmed through 5"):
+        with raises_code("log-trimmed", match="trimmed through 5"):
             next(reader)
     with pytest.raises(InvalidOption, match="ends at index 6"):
         log.trim(through=7)
@@ -188,7 +183,7 @@ async def test_a_trimmed_log_reuses_its_registers(store_url: str | None, namespa
             a.unconfirmed_writes = 1
             with pytest.raises(OutcomeUnknown):
                 await log.trim(last - 1)
-            with pytest.raises(LogFull, match="holds 4 batches"):
+            with raises_code("log-full", match="holds 4 batches"):
                 await log.append([b"[0]"], 1, None)
             await log.trim(last - 1)
         await behind.append([b"[11]"], 1, None)

@@ -18,9 +18,10 @@ from coordq.consensus.register import KEPT_WRITE_IDS
 from coordq.engine import keys
 from coordq.engine.consensus.redis_store import PAGE_KEYS
 from coordq.engine.schema import read_info
-from coordq.errors import NoConsensusStore, NoMajority, OutcomeUnknown, UnsafeServer
+from coordq.errors import NoMajority, OutcomeUnknown, UnsafeServer
 from tests.consensus.stores import LONG_S, SHORT_S, new_write, opened, put
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until, wait_until_async
 
@@ -101,9 +102,9 @@ def test_it_serves_applications_only(
     monkeypatch.setenv("COORDQ_URL", persistent_url)
     with coordq.connect(namespace=namespace) as client:
         client.fleet.set_expected_size(3)
-        with pytest.raises(NoConsensusStore, match="a file or etcd"):
+        with raises_code("no-consensus-store", match="a file or etcd"):
             client.judges.list()
-        with pytest.raises(NoConsensusStore, match="Only etcd"):
+        with raises_code("no-consensus-store", match="Only etcd"):
             client.consensus.add_voter("a:1")
 
         assert not client.engine.execute(0, "EXISTS", keys.registers(keys.root(namespace, 0)))

@@ -9,7 +9,7 @@ import pytest
 from coordq.consensus.etcd_version import grade_etcd_version
 from coordq.engine.consensus.open_store import open_store
 from coordq.engine.consensus.store_url import parse_store_url, split_address
-from coordq.errors import InvalidURL
+from tests.raising import raises_code
 
 
 def test_addresses_get_one_spelling_and_a_default_port() -> None:
@@ -58,7 +58,7 @@ def test_a_password_is_never_shown() -> None:
 )
 def test_a_bad_url_is_refused(text: object, message: str) -> None:
     """The error says what to write, and quotes nothing that may be a password."""
-    with pytest.raises(InvalidURL) as caught:
+    with raises_code("invalid-url") as caught:
         parse_store_url(text)
 
     assert caught.value.code == "invalid-url"
@@ -70,7 +70,7 @@ def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """An ImportError would not say what to install."""
     monkeypatch.setitem(sys.modules, "httpx", None)
 
-    with pytest.raises(InvalidURL, match=r"pip install 'coordq\[etcd\]'"):
+    with raises_code("invalid-url", match=r"pip install 'coordq\[etcd\]'"):
         open_store("etcd://a")
 
 

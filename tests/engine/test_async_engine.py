@@ -8,10 +8,11 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from coordq.engine.async_engine import CALLS_MAX, AsyncEngine, open_async_engine
-from coordq.errors import QueueFull, RedisUnreachable, ScriptError
+from coordq.errors import QueueFull, RedisUnreachable
 from coordq.work.enqueue import enqueue, enqueue_many
 from coordq.work.queue import get_namespace_stats, set_queue_options
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until_async
 from tests.work.shard_client import task_request, task_requests
@@ -105,7 +106,7 @@ def test_an_error_keeps_the_connection(redis_url: str, namespace: str) -> None:
 
     async def scenario(engine: AsyncEngine) -> None:
         for _ in range(5):
-            with pytest.raises(ScriptError):
+            with raises_code("script-error"):
                 await engine.execute(0, "NO-SUCH-COMMAND")
         assert await connections(engine) == 1
 

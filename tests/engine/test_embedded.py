@@ -15,7 +15,6 @@ import pytest
 
 from coordq.engine import embedded_watchdog
 from coordq.engine.embedded import attach, ensure
-from coordq.errors import EmbeddedServerFailed
 from tests.engine.embedded_helpers import (
     ATTACH_WITH_SIGNALS_BLOCKED,
     FORK,
@@ -27,6 +26,7 @@ from tests.engine.embedded_helpers import (
     processes_of,
     watchdog_of,
 )
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("server_binary")]
@@ -173,7 +173,7 @@ def test_closing_twice_is_fine_and_a_closed_handle_starts_nothing(data_dir: Path
     handle = attach(data_dir)
     handle.close()
     handle.close()
-    with pytest.raises(EmbeddedServerFailed, match="was closed"):
+    with raises_code("embedded-server-failed", match="was closed"):
         ensure(handle)
 
 

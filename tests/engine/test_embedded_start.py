@@ -17,7 +17,7 @@ from coordq.engine import embedded_watchdog, redis_binary
 from coordq.engine.embedded import attach, ensure, find_binary
 from coordq.engine.embedded_data_dir import default_path, prepare
 from coordq.engine.redis_binary import bundled_binary
-from coordq.errors import EmbeddedServerFailed, RedisUnreachable
+from coordq.errors import RedisUnreachable
 from tests.engine.embedded_helpers import (
     ATTACH,
     ATTACH_AS_NOBODY,
@@ -26,6 +26,7 @@ from tests.engine.embedded_helpers import (
     is_gone,
     kill_server,
 )
+from tests.raising import raises_code
 from tests.servers import binary_on_path
 from tests.waiting import wait_until
 
@@ -62,7 +63,7 @@ def test_a_shared_directory_with_other_files_is_refused_untouched(data_dir: Path
     """Making a home directory or /tmp private would do more harm than good."""
     data_dir.mkdir(0o755)
     (data_dir / "letters.txt").touch()
-    with pytest.raises(EmbeddedServerFailed, match="open to other users"):
+    with raises_code("embedded-server-failed", match="open to other users"):
         attach(data_dir)
     assert stat.S_IMODE(data_dir.stat().st_mode) == 0o755
     assert [path.name for path in data_dir.iterdir()] == ["letters.txt"]
@@ -76,7 +77,7 @@ def test_the_directory_of_another_user_is_refused(data_dir: Path) -> None:
         os.chown(data_dir, 12_345, -1)
     else:
         path = Path("/usr")
-    with pytest.raises(EmbeddedServerFailed, match="belongs to user"):
+    with raises_code("embedded-server-failed", match="belongs to user"):
         attach(path)
 
 
@@ -100,7 +101,7 @@ def test_a_read_only_directory_is_named_in_the_error() -> None:
 def test_a_file_where_the_directory_should_be_is_named_in_the_error(tmp_path: Path) -> None:
     """`embedded:///path/to/dump.rdb` is an easy mistake."""
     (tmp_path / "file").touch()
-    with pytest.raises(EmbeddedServerFailed, match=r"cannot use .*file: File exists"):
+    with raises_code("embedded-server-failed", match=r"cannot use .*file: File exists"):
         attach(tmp_path / "file")
 
 
@@ -229,8 +230,8 @@ def test_a_missing_program_is_named_in_the_error(
 ) -> None:
     """A typo in a setting must not silently fall back to another server."""
     monkeypatch.setenv("COORDQ_REDIS_BINARY", "/nowhere/redis-server")
-    with pytest.raises(
-        EmbeddedServerFailed, match="/nowhere/redis-server cannot be used: No such file"
+    with raises_code(
+        "embedded-server-failed", match="/nowhere/redis-server cannot be used: No such file"
     ):
         attach(data_dir)
 
@@ -240,7 +241,7 @@ def test_a_program_that_is_no_redis_is_named_in_the_error(
 ) -> None:
     """Any program can be named; only a Redis is started."""
     monkeypatch.setenv("COORDQ_REDIS_BINARY", sys.executable)
-    with pytest.raises(EmbeddedServerFailed, match="is not a Redis or Valkey server"):
+    with raises_code("embedded-server-failed", match="is not a Redis or Valkey server"):
         attach(data_dir)
 
 
@@ -249,8 +250,8 @@ def test_a_redis_that_is_too_old_is_refused_with_its_version(
 ) -> None:
     """Scripts need 6.2; an older server would fail later, in the middle of work."""
     fake_server("exit 1", version="6.0.16")
-    with pytest.raises(
-        EmbeddedServerFailed, match=r"no redis-server 6\.2\.0 .*is 6\.0\.16"
+    with raises_code(
+        "embedded-server-failed", match=r"no redis-server 6\.2\.0 .*is 6\.0\.16"
     ) as refused:
         attach(data_dir)
     assert isinstance(refused.value, RedisUnreachable)
@@ -264,7 +265,7 @@ def test_data_of_a_newer_redis_is_not_touched_by_an_older_one(
     data_dir.mkdir(0o700)
     (data_dir / "appendonlydir").mkdir()
     fake_server("exit 1", version="6.2.14")
-    with pytest.raises(EmbeddedServerFailed, match=r"no redis-server 7\.0\.0 or newer"):
+    with raises_code("embedded-server-failed", match=r"no redis-server 7\.0\.0 or newer"):
         attach(data_dir)
 
 
@@ -278,7 +279,7 @@ def test_the_version_that_wrote_the_data_is_remembered(
     assert (major, minor) == find_binary().version[:2]
     (data_dir / "version").write_text("98.1.0\n")
     fake_server("exit 1", version="98.0.9")
-    with pytest.raises(EmbeddedServerFailed, match=r"no redis-server 98\.1\.0 or newer"):
+    with raises_code("embedded-server-failed", match=r"no redis-server 98\.1\.0 or newer"):
         attach(data_dir)
 
 
@@ -307,7 +308,9 @@ def test_a_server_that_dies_at_once_is_quoted(
 ) -> None:
     """The reason is in its log; the user should not have to look there."""
     fake_server("echo 'error while loading shared libraries: libssl.so.3' >&2; exit 127")
-    with pytest.raises(EmbeddedServerFailed, match=r"Its last output: .*libssl\.so\.3.*redis\.log"):
+    with raises_code(
+        "embedded-server-failed", match=r"Its last output: .*libssl\.so\.3.*redis\.log"
+    ):
         attach(data_dir)
     wait_until(lambda: is_gone(data_dir), what="runtime files are gone")
 
@@ -319,7 +322,7 @@ def test_broken_data_is_reported_and_kept(data_dir: Path) -> None:
     wait_until(lambda: is_gone(data_dir), what="server and runtime files are gone")
     [file] = [*data_dir.glob("appendonlydir/*.incr.aof"), *data_dir.glob("appendonly.aof")]
     file.write_bytes(b"nonsense\r\n" + file.read_bytes())
-    with pytest.raises(EmbeddedServerFailed, match="Bad file format"):
+    with raises_code("embedded-server-failed", match="Bad file format"):
         attach(data_dir)
     assert file.read_bytes().startswith(b"nonsense")
 
@@ -329,8 +332,8 @@ def test_a_server_that_never_answers_is_given_up_and_ended(
 ) -> None:
     """A start that hangs must not leave a process that hangs for ever."""
     fake_server("exec sleep 600")
-    with pytest.raises(
-        EmbeddedServerFailed, match=r"\(pid \d+\) but has not answered .* for 0\.2 s"
+    with raises_code(
+        "embedded-server-failed", match=r"\(pid \d+\) but has not answered .* for 0\.2 s"
     ):
         attach(data_dir, timeout=0.2)
     wait_until(lambda: is_gone(data_dir), what="the server and its runtime files are gone")
@@ -341,7 +344,7 @@ def test_a_hanging_server_is_named_by_its_pid(data_dir: Path) -> None:
     with attach(data_dir) as handle:
         os.kill(handle.pid, signal.SIGSTOP)
         try:
-            with pytest.raises(EmbeddedServerFailed, match=f"kill {handle.pid}"):
+            with raises_code("embedded-server-failed", match=f"kill {handle.pid}"):
                 attach(data_dir, timeout=0.2)
         finally:
             os.kill(handle.pid, signal.SIGCONT)
@@ -355,8 +358,8 @@ def test_waiting_for_a_start_by_another_process_times_out(data_dir: Path) -> Non
     lock = embedded_watchdog.try_start_lock(str(data_dir))
     assert lock is not None
     try:
-        with pytest.raises(
-            EmbeddedServerFailed, match="another process has been starting or stopping"
+        with raises_code(
+            "embedded-server-failed", match="another process has been starting or stopping"
         ):
             attach(data_dir, timeout=0.1)
     finally:

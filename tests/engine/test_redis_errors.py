@@ -14,7 +14,6 @@ from coordq.errors import (
     RedisAccessDenied,
     RedisFull,
     RedisUnreachable,
-    ScriptError,
     UnrecognizedData,
     is_error,
 )
@@ -71,7 +70,7 @@ def test_a_transient_error_is_retried(error: Exception, *, moved: bool) -> None:
             RedisFull,
         ),
         (redis.ResponseError("WRONGTYPE Operation against a key"), UnrecognizedData),
-        (redis.ResponseError("user_script:401: attempt to index a nil value"), ScriptError),
+        (redis.ResponseError("user_script:401: attempt to index a nil value"), "script-error"),
     ],
 )
 def test_a_permanent_error_is_raised_at_once(

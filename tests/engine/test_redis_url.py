@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from redis.connection import parse_url
 
 from coordq.engine.redis_url import mask_password, parse
-from coordq.errors import InvalidName, InvalidURL
+from coordq.errors import InvalidInput, is_error
+from tests.raising import raises_code
 
 SECRET = "s3cr3t"
 
@@ -27,12 +28,12 @@ def test_no_url_means_the_embedded_server(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_an_empty_url_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """An unset variable in a compose file must not mean a private server that no worker reads."""
-    with pytest.raises(InvalidURL, match="URL of Redis is empty"):
+    with raises_code("invalid-url", match="URL of Redis is empty"):
         parse("")
     monkeypatch.setenv("COORDQ_URL", "")
 
     assert parse("redis://h").url == "redis://h"
-    with pytest.raises(InvalidURL, match="COORDQ_URL is empty"):
+    with raises_code("invalid-url", match="COORDQ_URL is empty"):
         parse()
 
 
@@ -166,7 +167,7 @@ def test_a_cluster_address_names_hosts() -> None:
 )
 def test_an_invalid_url_is_refused(url: str) -> None:
     """It fails when it is parsed, not with a TypeError at the first connection."""
-    with pytest.raises(InvalidURL) as caught:
+    with raises_code("invalid-url") as caught:
         parse(url)
 
     assert caught.value.code == "invalid-url"
@@ -175,7 +176,7 @@ def test_an_invalid_url_is_refused(url: str) -> None:
 @pytest.mark.parametrize("namespace", ["", "Team", "a b", "a{b", "-a", "x" * 33, "ü"])
 def test_a_bad_namespace_is_refused(namespace: str) -> None:
     """It ends up in keys, inside the braces of a hash tag."""
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         parse(f"redis://h?ns={namespace or '-'}")
 
 
@@ -225,7 +226,7 @@ def test_a_password_is_never_shown(url: str) -> None:
 )
 def test_a_refusal_does_not_show_the_password(url: str) -> None:
     """A typing error must not put it into a log: not the message, not the facts, not the cause."""
-    with pytest.raises(InvalidURL) as caught:
+    with raises_code("invalid-url") as caught:
         parse(url)
 
     assert SECRET not in "".join(traceback.format_exception(caught.value)).split("Error", 1)[-1]
@@ -255,7 +256,9 @@ def test_no_password_leads_to_another_server_or_is_shown(place: str, password: s
     """Generated passwords are pasted into URLs without encoding."""
     try:
         address = parse(place.format(password))
-    except InvalidURL as error:
+    except InvalidInput as error:
+        if not is_error(error, "invalid-url"):
+            raise
         shown = f"{error} {error.facts}"
     else:
         shown = f"{address} {address!r}"

@@ -14,12 +14,11 @@ from coordq.engine.schema import SCHEMA
 from coordq.engine.sync_engine import open_engine
 from coordq.errors import (
     CoordqError,
-    EvictionEnabled,
     RedisAccessDenied,
     RedisUnreachable,
     SchemaMismatch,
-    ServerTooOld,
     UnrecognizedData,
+    is_error,
 )
 from tests.engine.stub_server import StubServer, bulk
 from tests.lua_keys import lua_key
@@ -46,7 +45,7 @@ def test_a_server_that_is_too_old_is_refused(version: str) -> None:
     with StubServer(info=info) as server:
         error = open_error(server.url, redis_timeout_s=0.2)
 
-    assert isinstance(error, ServerTooOld)
+    assert is_error(error, "server-too-old")
     assert version in str(error)
     assert "6.2" in str(error)
 
@@ -69,7 +68,7 @@ def test_a_server_that_evicts_is_refused(
 
     error = open_error(server.url, namespace=namespace)
 
-    assert isinstance(error, EvictionEnabled)
+    assert is_error(error, "eviction-enabled")
     assert policy in str(error)
     assert "noeviction" in str(error)
     assert server.ask("DBSIZE") == 0

@@ -12,7 +12,8 @@ from coordq.engine import scripts
 from coordq.engine.call import Call
 from coordq.engine.scripts import load
 from coordq.engine.wire import CommandEncoder
-from coordq.errors import InvalidArguments, ScriptError, ScriptMissing
+from coordq.errors import InvalidArguments
+from tests.raising import raises_code
 
 
 @pytest.fixture
@@ -61,9 +62,9 @@ def test_a_wrong_number_of_arguments_is_refused_by_name(folder: Path) -> None:
     script = load("group/script")
 
     script.check(2)
-    with pytest.raises(ScriptError, match=r"without: ARGV\[2\] second the second"):
+    with raises_code("script-error", match=r"without: ARGV\[2\] second the second"):
         script.check(1)
-    with pytest.raises(ScriptError, match="takes 2 arguments and was called with 3"):
+    with raises_code("script-error", match="takes 2 arguments and was called with 3"):
         script.check(3)
 
 
@@ -110,7 +111,7 @@ def test_circular_includes_are_joined_once(folder: Path) -> None:
 def test_a_missing_script_says_so(folder: Path, name: str) -> None:
     """The installation is broken; the message says what to do."""
     assert folder.is_dir()
-    with pytest.raises(ScriptMissing):
+    with raises_code("script-missing"):
         load(name)
 
 
@@ -118,7 +119,7 @@ def test_a_missing_library_is_named(folder: Path) -> None:
     """The script that includes it is not the file to look for."""
     (folder / "group/script.lua").write_text(HEADER + "--- @include lib/nothing\n")
 
-    with pytest.raises(ScriptMissing, match=r"lua/lib/nothing\.lua"):
+    with raises_code("script-missing", match=r"lua/lib/nothing\.lua"):
         load("group/script")
 
 
@@ -126,7 +127,7 @@ def test_a_script_without_a_header_is_refused(folder: Path) -> None:
     """It could not be checked."""
     (folder / "group/script.lua").write_text("return 1\n")
 
-    with pytest.raises(ScriptMissing, match="header"):
+    with raises_code("script-missing", match="header"):
         load("group/script")
 
 
@@ -179,5 +180,5 @@ def test_a_folder_without_scripts_is_refused(
     monkeypatch.setenv("COORDQ_LUA_DIR", str(tmp_path))
     monkeypatch.setattr(scripts, "lua_root", scripts.lua_root.__wrapped__)
 
-    with pytest.raises(ScriptMissing, match="COORDQ_LUA_DIR"):
+    with raises_code("script-missing", match="COORDQ_LUA_DIR"):
         load("work/unregister_worker")

@@ -15,10 +15,11 @@ import pytest
 
 from coordq.engine.call import Call, blocking
 from coordq.engine.sync_engine import Engine, open_engine
-from coordq.errors import QueueFull, ReadOnly, RedisUnreachable, ScriptError
+from coordq.errors import QueueFull, ReadOnly, RedisUnreachable
 from coordq.work.enqueue import enqueue, enqueue_many
 from coordq.work.queue import set_queue_options
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient, task_request, task_requests
@@ -106,7 +107,7 @@ def test_an_error_keeps_the_connection(engine: Engine) -> None:
     """An error reply is complete, so the connection can be reused."""
     engine.execute(0, "PING")
     for _ in range(5):
-        with pytest.raises(ScriptError):
+        with raises_code("script-error"):
             engine.execute(0, "NO-SUCH-COMMAND")
 
     assert connections(engine) == 1

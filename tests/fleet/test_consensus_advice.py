@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.errors import InvalidOption, UnsatisfiableRequirements
+from coordq.errors import InvalidInput, InvalidOption, is_error
 from coordq.fleet.consensus_advice import STRATEGIES, advise_consensus
 from coordq.fleet.consensus_requirements import CONSISTENCIES, FAULTS, ON_PARTITION, VOTERS_MAX
+from tests.raising import raises_code
 
 
 @pytest.mark.parametrize(
@@ -90,7 +91,7 @@ def test_unsatisfiable_requirements_are_refused_with_alternatives(
     needs: dict[str, Any], says: str, possible: str
 ) -> None:
     """No strategy can do everything."""
-    with pytest.raises(UnsatisfiableRequirements, match=says) as caught:
+    with raises_code("unsatisfiable-requirements", match=says) as caught:
         advise_consensus(**needs)
 
     assert caught.value.code == "unsatisfiable-requirements"
@@ -142,7 +143,9 @@ def test_sizes_fit_together(needs: dict[str, Any]) -> None:
     """A quorum that two halves could both have, or that needs failed agents, would be wrong."""
     try:
         advice = advise_consensus(**needs)
-    except UnsatisfiableRequirements:
+    except InvalidInput as error:
+        if not is_error(error, "unsatisfiable-requirements"):
+            raise
         return
 
     assert advice.strategy in STRATEGIES
@@ -178,7 +181,9 @@ def test_more_agents_tolerate_no_fewer_faults(agents: int, more: int) -> None:
     """As long as the strategy is the same."""
     try:
         few = advise_consensus(agents, faults="byzantine")
-    except UnsatisfiableRequirements:
+    except InvalidInput as error:
+        if not is_error(error, "unsatisfiable-requirements"):
+            raise
         return
     many = advise_consensus(agents + more, faults="byzantine")
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from coordq.errors import InvalidFleetFile
 from coordq.fleet.fleet_file import FleetFile, parse_file, read_file
+from tests.raising import raises_code
 
 FILE = Path("fleet.toml")
 WEB = '[groups.web]\ntargets = "x"\n'
@@ -190,7 +190,7 @@ MISTAKES = {
 @pytest.mark.parametrize("text", MISTAKES)
 def test_an_error_says_what_to_write(text: str) -> None:
     """With the file, the table and the key."""
-    with pytest.raises(InvalidFleetFile) as caught:
+    with raises_code("invalid-fleet-file") as caught:
         parse(text)
 
     assert str(caught.value).startswith("fleet.toml:")
@@ -200,7 +200,7 @@ def test_an_error_says_what_to_write(text: str) -> None:
 
 def test_all_errors_are_reported_at_once() -> None:
     """So that one correction is enough."""
-    with pytest.raises(InvalidFleetFile) as caught:
+    with raises_code("invalid-fleet-file") as caught:
         parse(f"nam = 'x'\n{WEB}heartbeat_interval = 'x'\nprocesses = 0")
 
     assert len(caught.value.problems) == 3
@@ -209,7 +209,7 @@ def test_all_errors_are_reported_at_once() -> None:
 
 def test_errors_contain_no_secrets() -> None:
     """Environments and URLs may contain passwords, and many people read logs."""
-    with pytest.raises(InvalidFleetFile) as caught:
+    with raises_code("invalid-fleet-file") as caught:
         parse(
             f"{WEB}url = 's3cret ${{'\nenvironment = {{ KEY = 's3cret', B = true }}"
             "\n[groups.mail]\ntargets = 'x'\nworkers = 1\nmax = 1\nenvironment = { K = 's3cret' }"
@@ -228,5 +228,5 @@ def test_an_unreadable_file_is_named(tmp_path: Path, made: str) -> None:
     elif made == "latin":
         file.write_bytes("name = 'caf\u00e9'".encode("latin-1"))
 
-    with pytest.raises(InvalidFleetFile, match=r"fleet\.toml"):
+    with raises_code("invalid-fleet-file", match=r"fleet\.toml"):
         read_file(file, {})

@@ -16,10 +16,11 @@ import coordq
 from benchmarks.state import memory_quality
 from coordq import Client, ExpertVote, MemoryEntry
 from coordq.client.sync_api.state.memory import MemoryAPI
-from coordq.errors import CoordqError, MemoryEntryNotFound
+from coordq.errors import CoordqError
 from coordq.state.memory import calls
 from coordq.state.memory.entry import ENTRY_BYTES_MAX
 from tests.models import encoder
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 
@@ -104,7 +105,7 @@ def test_a_hot_entry_expires_without_a_supervisor(memory: MemoryAPI) -> None:
     added = memory.add("note", ttl=0.1)
     wait_until(lambda: not memory.search("note"), what="the end of the entry")
 
-    with pytest.raises(MemoryEntryNotFound):
+    with raises_code("memory-entry-not-found"):
         memory.get(added.id)
     assert memory.stats().hot == 0
     assert memory.add("note").created

@@ -19,7 +19,7 @@ from coordq.client.memory.at_work.event_recorder import record
 from coordq.client.memory.at_work.task_summaries import read_summaries
 from coordq.client.operations.run_operation import run_operation
 from coordq.engine import agent_keys, keys, scripts
-from coordq.errors import CoordqError, MemoryFull, Refused, StaleEpoch
+from coordq.errors import CoordqError, Refused, StaleEpoch
 from coordq.fleet.agents.track_record import (
     TrackRecord,
 )
@@ -27,6 +27,7 @@ from tests.lua_keys import lua_key
 from tests.memory.at_work_support import claim, record_all, recorder, root, run
 from tests.memory.at_work_support import client_fixture as client_fixture  # noqa: PLC0414 - a fixture
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.runtime.supervisor_process import SupervisorProcess
 from tests.waiting import wait_until
 
@@ -117,7 +118,7 @@ def test_events_wait_while_the_memory_is_full(client: Client) -> None:
     client.memory.set_rule("all")
     ids, totals = run(client, "ada", "deploy", "f"), f"{root(client)}memory:totals"
     client.engine.execute(0, "HSET", totals, "bytes", 2**30)
-    with pytest.raises(MemoryFull):
+    with raises_code("memory-full"):
         record_all(client)
     client.engine.execute(0, "DEL", totals)
     record_all(client)

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from coordq.client.memory.at_work.event_recorder import record
 from coordq.client.memory.tier_mover import TierMover
-from coordq.errors import MemoryFull
+from coordq.errors import suppress_errors
 from coordq.state.memory import calls
 from coordq.state.memory.entry import new_entry
 from tests.memory.test_tiers import SETTING, Tiers
+from tests.raising import raises_code
 from tests.servers import Server
 
 MAXMEMORY = 4 * 2**20
@@ -42,11 +43,11 @@ def test_without_a_store_adds_are_refused_and_tasks_are_not(
 ) -> None:
     """Vectors count too. Nothing is deleted, searches go on, and forgetting makes room."""
     memory, ids = tiers.memory.using(embedder=lambda texts: [[1] * 768] * len(texts)), list[str]()
-    with pytest.raises(MemoryFull, match="a quarter of Redis's maxmemory"):
+    with raises_code("memory-full", match="a quarter of Redis's maxmemory"):
         ids.extend(memory.add(f"fact {n} {'x' * size}", ttl=ttl).id for n in range(10_000))
-    with pytest.raises(MemoryFull, match="vectors were not stored"):
+    with raises_code("memory-full", match="vectors were not stored"):
         memory.embed()
-    with pytest.raises(MemoryFull, match="Events of tasks wait"):
+    with raises_code("memory-full", match="Events of tasks wait"):
         tiers.engine.run(record(7, 0, (b"", b"1-1"), [], [new_entry("event " * 1000)]))
     tiers.maintain()
 
@@ -80,7 +81,7 @@ def test_the_states_of_cold_entries_count(
     """Redis keeps the tags of each. When all is forgotten, the counter is back at nothing."""
     monkeypatch.setenv(SETTING, f"sqlite://{tmp_path}")
     tags, ids = [f"{n:064}" for n in range(32)], list[str]()
-    with suppress(MemoryFull):
+    with suppress_errors("memory-full"):
         ids.extend(tiers.memory.add(f"fact {n}", tags=tags).id for n in range(3000))
 
     assert 0.15 < share(server) < 0.33

@@ -16,12 +16,13 @@ import coordq
 from coordq import Client, MemoryEntry
 from coordq.engine import keys, scripts
 from coordq.engine.memory import memory_keys
-from coordq.errors import Conflict, MemoryFull, NotReplicated, RedisFull
+from coordq.errors import Conflict, NotReplicated, RedisFull
 from coordq.state.memory import calls
 from coordq.state.memory.entry import new_entry
 from tests.forms import FULL
 from tests.lua_keys import lua_key
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.replicas import SentinelGroup, cut
 from tests.servers import Server
 from tests.waiting import wait_until
@@ -257,7 +258,7 @@ def test_a_full_tier_refuses_only_new_entries(client: Client, ttl: int | None, l
         return client.engine.run(calls.add(new_entry(content), ttl=ttl, **limit)).id
 
     add("one")
-    with pytest.raises(MemoryFull, match="hot" if ttl else "warm"):
+    with raises_code("memory-full", match="hot" if ttl else "warm"):
         add("two")
     client.memory.forget(add("one"))
     add("two")

@@ -12,9 +12,9 @@ import pytest
 
 import coordq
 from coordq import Agent, Client, Flow
-from coordq.errors import InvalidTime
 from coordq.work.flow.file.parser import parse_file
 from tests.interfaces.conftest import Shell, end
+from tests.raising import raises_code
 
 
 @pytest.fixture
@@ -65,5 +65,5 @@ def test_an_estimate_does_not_hide_the_measured_speed(client: Client) -> None:
 @pytest.mark.parametrize("value", [-1, "soon", True, float("nan"), 1e12])
 def test_an_invalid_estimate_is_refused(client: Client, value: Any) -> None:
     """It is checked as every length of time is."""
-    with pytest.raises(InvalidTime, match="estimate="):
+    with raises_code("invalid-time", match="estimate="):
         client.tasks.enqueue("build", estimate=value)

@@ -14,12 +14,13 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import CoordqError, InvalidSetting, LogTrimmed, UnrecognizedData
+from coordq.errors import CoordqError, InvalidSetting, UnrecognizedData
 from coordq.state.plans import generation, replica
 from coordq.state.plans.plan_view import PlanView
 from coordq.state.plans.snapshot import read_snapshot
 from tests.forms import FULL
 from tests.plans.replicas import NOW_MS, exchange, new_replica, pair, send, trim
+from tests.raising import raises_code
 
 
 def sides(one: replica.Replica) -> list[tuple[Any, ...]]:
@@ -253,7 +254,7 @@ def test_the_past_can_be_read_back_to_the_last_trim() -> None:
     history = bob.plan.history("docs")
     assert [one.value for one in history if one.field == "progress"] == list(range(21, 31))
     assert bob.plan.compare(history[-1], history[0]) == "after"
-    with pytest.raises(LogTrimmed, match=str((NOW_MS + 30) / 1000)):
+    with raises_code("log-trimmed", match=str((NOW_MS + 30) / 1000)):
         bob.plan.at(NOW_MS / 1000)
 
 

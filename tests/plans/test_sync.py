@@ -15,14 +15,9 @@ import pytest
 import coordq
 from coordq import CoordqError, clock
 from coordq.client.plans.operations import CHUNK_BYTES
-from coordq.errors import (
-    ClientClosed,
-    InvalidOption,
-    InvalidPlanEdit,
-    PlanNotFound,
-    RedisUnreachable,
-)
+from coordq.errors import ClientClosed, InvalidOption, RedisUnreachable
 from tests.plans.plan_fleet import PlanFleet, settle
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 
@@ -170,7 +165,7 @@ def test_a_deleted_plan_stays_deleted(fleet: PlanFleet) -> None:
 
     assert fleet.keys("plan*") == fleet.keys("plan-deleted:*")
     bob = fleet.open("bob")
-    with pytest.raises(PlanNotFound, match="was deleted"):
+    with raises_code("plan-not-found", match="was deleted"):
         ada.go_online()
     assert len(settle(bob)) == 0
 
@@ -183,7 +178,7 @@ def test_closing_the_client_sends_the_last_edits(fleet: PlanFleet) -> None:
         ada.add("docs")
 
     assert "docs" in fleet.open("bob")
-    with pytest.raises(InvalidPlanEdit, match="open it again"):
+    with raises_code("invalid-plan-edit", match="open it again"):
         ada.add("tests")
     assert "tests" not in ada
 

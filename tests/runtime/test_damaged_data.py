@@ -24,7 +24,7 @@ from redis import Redis
 
 from coordq import Client, Flow, connect
 from coordq.engine.async_engine import open_async_engine
-from coordq.errors import AgentNotFound, CoordqError, ScriptError, UnrecognizedData
+from coordq.errors import AgentNotFound, CoordqError, UnrecognizedData, is_error
 from coordq.fleet.leader_reports import get_leader_reports
 from coordq.fleet.spawner_registry import register_spawner
 from coordq.fleet.store_binding import report_majority
@@ -131,7 +131,7 @@ def run_command(url: str, namespace: str, command: str, *, may_refuse: bool) -> 
     except (SystemExit, PartialFailure):
         return  # doctor or audit has found the damage
     except CoordqError as error:
-        if not may_refuse or isinstance(error, ScriptError):
+        if not may_refuse or is_error(error, "script-error"):
             raise
 
 
@@ -198,7 +198,7 @@ def damages(redis: Any, keys: list[bytes]) -> list[tuple[Any, ...]]:
 
 
 def origin_of(error: BaseException) -> str:
-    if isinstance(error, ScriptError) or "WRONGTYPE" in str(error):
+    if is_error(error, "script-error") or "WRONGTYPE" in str(error):
         return re.sub(r"\w{40}", "", str(error))[:200]
     frames = traceback.extract_tb((error.__cause__ or error).__traceback__)
     ours = [one for one in frames if "/coordq/" in one.filename][-3:]

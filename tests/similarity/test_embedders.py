@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.errors import InvalidEmbedding, InvalidSetting
+from coordq.errors import InvalidSetting
 from coordq.similarity.embedder import Embedder, available, choose, embedded
 from coordq.similarity.lexical import LexicalEmbedder
 from coordq.similarity.vector_matrix import VectorMatrix
 from tests.models import EMBEDDERS, embedder_named, encoder
+from tests.raising import raises_code
 
 installed = pytest.mark.parametrize("name", EMBEDDERS)
 
@@ -90,7 +91,7 @@ def test_the_default_is_the_same_everywhere() -> None:
 )
 def test_invalid_vectors_are_refused(given: Any, message: str) -> None:
     """A custom function may return anything."""
-    with pytest.raises(InvalidEmbedding, match=message) as caught:
+    with raises_code("invalid-embedding", match=message) as caught:
         embedded(choose(given), ["text"])
 
     assert caught.value.code == "invalid-embedding"
@@ -98,7 +99,7 @@ def test_invalid_vectors_are_refused(given: Any, message: str) -> None:
 
 def test_vectors_of_another_length_are_refused() -> None:
     """A service may have changed its model."""
-    with pytest.raises(InvalidEmbedding, match="of 3 numbers after some of 2"):
+    with raises_code("invalid-embedding", match="of 3 numbers after some of 2"):
         embedded(choose(lambda texts: [[1.0] * 3 for _ in texts]), ["text"], 2)
 
 

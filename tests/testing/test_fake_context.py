@@ -9,8 +9,9 @@ import pytest
 
 import coordq
 from coordq import INJECTED, Agent, Client, Context, CoordqError, Depends, Suspended
-from coordq.errors import ApprovalRejected, InvalidAgent, InvalidArguments, TaskFailed
+from coordq.errors import ApprovalRejected, InvalidArguments, TaskFailed
 from coordq.testing import FakeContext
+from tests.raising import raises_code
 
 agent = Agent("shop")
 
@@ -82,5 +83,5 @@ def test_injected_is_never_taken_for_a_value() -> None:
 
     with pytest.raises(AttributeError, match="pass them as arguments"):
         pack(1)
-    with pytest.raises(InvalidAgent, match="no provider"):
+    with raises_code("invalid-agent", match="no provider"):
         Agent("other").task(forgot)

@@ -16,8 +16,9 @@ import pytest
 
 import coordq
 from coordq import INJECTED, Agent, Client, Context, Depends, Middleware
-from coordq.errors import InvalidAgent, InvalidOption, TaskCancelled, TaskFailed, WaitTimeout
+from coordq.errors import InvalidOption, TaskCancelled, TaskFailed, WaitTimeout
 from coordq.testing import InProcessWorker, run_burst
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 agent = Agent("shop")
@@ -167,7 +168,7 @@ def test_a_worker_that_cannot_start_says_why(client: Client) -> None:
     broken = Agent("broken", middleware=[Broken()])
     broken.task(endless.__wrapped__)
 
-    with pytest.raises(InvalidAgent, match="no database"):
+    with raises_code("invalid-agent", match="no database"):
         run_burst(client, broken)
     with pytest.raises(InvalidOption, match="one or more agents"):
         run_burst(client)

@@ -7,7 +7,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from coordq import Client, TaskState
-from coordq.errors import InvalidTime, TaskFailed
+from coordq.errors import TaskFailed
+from tests.raising import raises_code
 
 AGENTS = """
 import asyncio
@@ -47,7 +48,7 @@ def test_a_task_may_start_at_a_given_time(client: Client) -> None:
     task = client.tasks.enqueue("tick", at=moment).get()
 
     assert 290_000 < (task.due_in_ms or 0) <= 300_000
-    with pytest.raises(InvalidTime, match="no time zone"):
+    with raises_code("invalid-time", match="no time zone"):
         client.tasks.enqueue("tick", at=datetime(2030, 1, 1))  # noqa: DTZ001
 
 

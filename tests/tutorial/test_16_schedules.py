@@ -13,7 +13,8 @@ from datetime import datetime, timedelta
 import pytest
 
 from coordq import Client
-from coordq.errors import Conflict, InvalidSchedule, ScheduleNotFound
+from coordq.errors import Conflict
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -100,7 +101,7 @@ def test_overlap_sets_the_policy_for_unfinished_runs(client: Client) -> None:
     view = client.schedules.add("slow", "vacuum", {"table": "events"}, every=60, overlap="queue")
 
     assert view.schedule.overlap == "queue"
-    with pytest.raises(InvalidSchedule, match="skip, queue, cancel-oldest"):
+    with raises_code("invalid-schedule", match="skip, queue, cancel-oldest"):
         client.schedules.add("slower", "vacuum", every=60, overlap="sometimes")
 
 
@@ -120,11 +121,11 @@ def test_a_schedule_can_be_paused_and_triggered(client: Client) -> None:
 
 def test_an_invalid_schedule_is_refused_with_a_hint(client: Client) -> None:
     """The error comes when you add the schedule, not when it is first due."""
-    with pytest.raises(InvalidSchedule, match="did you mean 'Europe/Berlin'"):
+    with raises_code("invalid-schedule", match="did you mean 'Europe/Berlin'"):
         client.schedules.add("x", "vacuum", cron="0 9 * * *", tz="Berlin")
-    with pytest.raises(InvalidSchedule, match="the hour '25' is not possible: use 0-23"):
+    with raises_code("invalid-schedule", match="the hour '25' is not possible: use 0-23"):
         client.schedules.add("x", "vacuum", cron="0 25 * * *")
-    with pytest.raises(ScheduleNotFound):
+    with raises_code("schedule-not-found"):
         client.schedules.get("x")
 
 

@@ -181,6 +181,6 @@ def test_a_cancel_reaches_all_children_that_are_not_detached(client: Client, wha
 
 
 def test_a_key_names_one_child(client: Client) -> None:
-    """The same key with other arguments raises `SpawnKeyReused`, which is not retried."""
+    """The same key with other arguments raises `InvalidInput`, which is not retried."""
     with pytest.raises(TaskFailed, match="spawn-key-reused"):
         client.tasks.run("same_key_twice", wait_timeout=60)

@@ -7,7 +7,8 @@ import json
 import pytest
 
 from coordq import Client
-from coordq.errors import InvalidLimit, TaskCancelled
+from coordq.errors import TaskCancelled
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -142,7 +143,7 @@ def test_a_limit_can_be_paused_manually(client: Client) -> None:
 
 def test_an_invalid_limit_is_refused(client: Client) -> None:
     """The error names the part that is wrong."""
-    with pytest.raises(InvalidLimit, match="fortnight"):
+    with raises_code("invalid-limit", match="fortnight"):
         client.limits.set("openai", rate="5/fortnight")
 
 

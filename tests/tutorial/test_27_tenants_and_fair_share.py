@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 from coordq import Client
-from coordq.errors import InvalidLimit
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 
 AGENTS = """
@@ -98,5 +98,5 @@ def test_tenants_can_be_listed(client: Client, shell: Shell) -> None:
 
 def test_a_weight_of_zero_is_refused(client: Client) -> None:
     """With weight 0 a tenant's tasks would wait forever, unnoticed."""
-    with pytest.raises(InvalidLimit):
+    with raises_code("invalid-limit"):
         client.tenants.set_weight("school", 0)

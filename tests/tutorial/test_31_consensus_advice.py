@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 import coordq
-from coordq.errors import UnsatisfiableRequirements
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 
 pytestmark = pytest.mark.integration
@@ -56,7 +56,7 @@ def test_advice_lists_its_limitations() -> None:
 
 def test_impossible_requirements_are_refused_with_alternatives() -> None:
     """No strategy is both strongly consistent and available on all sides of a network partition."""
-    with pytest.raises(UnsatisfiableRequirements) as caught:
+    with raises_code("unsatisfiable-requirements") as caught:
         coordq.advise_consensus(9, on_partition="available")
 
     assert len(caught.value.possible) == 2

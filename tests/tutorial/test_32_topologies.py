@@ -9,7 +9,8 @@ from __future__ import annotations
 import pytest
 
 from coordq import Client
-from coordq.errors import Conflict, InvalidTopology
+from coordq.errors import Conflict
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -77,7 +78,7 @@ def test_a_plan_shows_what_would_change(client: Client) -> None:
 
 def test_an_invalid_topology_is_refused(client: Client) -> None:
     """The error names the violated rule and the agents concerned."""
-    with pytest.raises(InvalidTopology, match="Agents without a link: writer") as caught:
+    with raises_code("invalid-topology", match="Agents without a link: writer") as caught:
         client.topology.set("graph", ["planner", "critic", "writer"], links=[("planner", "critic")])
 
     assert (caught.value.rule, caught.value.agents) == ("orphan", ["writer"])

@@ -13,8 +13,9 @@ import pytest
 
 import coordq
 from coordq import Client, RouteCacheOptions
-from coordq.errors import InvalidRoutes, NoRoute
+from coordq.errors import NoRoute
 from tests.models import encoder
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -181,5 +182,5 @@ def test_a_router_works_without_redis() -> None:
     )
 
     assert router.route("the green ones").route == "a"
-    with pytest.raises(InvalidRoutes):
+    with raises_code("invalid-routes"):
         coordq.SemanticRouter({"a": []})

@@ -15,14 +15,8 @@ import pytest
 
 import coordq
 from coordq import AsyncSubscription, Client, ConsumerGroup
-from coordq.errors import (
-    AgentNotFound,
-    AskFailed,
-    ChannelFull,
-    DeliveryIncomplete,
-    GroupNotFound,
-    WaitTimeout,
-)
+from coordq.errors import AgentNotFound, AskFailed, ChannelFull, WaitTimeout
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -92,7 +86,7 @@ def test_a_named_group_keeps_messages_without_consumers(client: Client) -> None:
         delivery.ack()
 
     client.bus.delete_group("night-shift")
-    with pytest.raises(GroupNotFound):
+    with raises_code("group-not-found"):
         client.bus.group("night-shift")
 
 
@@ -320,7 +314,7 @@ def test_system_events_are_published_as_topics(client: Client) -> None:
 def test_delivery_can_be_proved(client: Client, shell: Shell) -> None:
     """A broadcast can wait until all have acknowledged it; `delivery` says who has."""
     with client.bus.subscribe("@ada") as ada, client.bus.subscribe("@bob"):
-        with pytest.raises(DeliveryIncomplete) as raised:
+        with raises_code("delivery-incomplete") as raised:
             client.bus.broadcast("stop", wait=0.05)
         assert {"@ada", "@bob"} <= set(raised.value.facts["missing"])
         message_id = raised.value.facts["id"]

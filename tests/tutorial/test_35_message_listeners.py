@@ -11,7 +11,8 @@ import json
 import pytest
 
 from coordq import Client
-from coordq.errors import AskFailed, HopLimitExceeded
+from coordq.errors import AskFailed
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -307,7 +308,7 @@ def test_a_handler_that_is_run_again_publishes_nothing_twice(client: Client) -> 
 
 def test_a_hop_limit_ends_an_endless_exchange(client: Client) -> None:
     """At most 100 messages in a row may cause each other, or `max_hops`."""
-    with pytest.raises(HopLimitExceeded, match="3 hops"):
+    with raises_code("hop-limit-exceeded", match="3 hops"):
         client.bus.ask("billing", "who decides?", kind="undecided", timeout=60)
 
 

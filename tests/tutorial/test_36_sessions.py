@@ -12,14 +12,8 @@ from typing import Any
 import pytest
 
 from coordq import Client, Session, new_id
-from coordq.errors import (
-    AgentNotFound,
-    Conflict,
-    NotParticipant,
-    NotYourTurn,
-    SessionClosed,
-    SessionFull,
-)
+from coordq.errors import AgentNotFound, Conflict
+from tests.raising import raises_code
 from tests.tutorial.conftest import Shell
 from tests.waiting import wait_until
 
@@ -194,7 +188,7 @@ def test_a_participant_can_leave(client: Client) -> None:
     session = client.sessions.open("plan", participants=["mate"], agent="me")
     session.leave()
 
-    with pytest.raises(NotParticipant):
+    with raises_code("not-participant"):
         session.say("one more thing")
 
     client.sessions.get(session.id, agent="mate").leave()
@@ -207,7 +201,7 @@ def test_a_closed_session_takes_no_more_turns(client: Client) -> None:
     session.say("enough")
     session.close("decided")
 
-    with pytest.raises(SessionClosed, match="decided"):
+    with raises_code("session-closed", match="decided"):
         session.say("wait")
 
     assert turns_of(session)[0] == ("me", "say", "enough")
@@ -228,11 +222,11 @@ def test_follow_streams_the_turns(client: Client) -> None:
 
 
 def test_round_robin_enforces_the_speaking_order(client: Client) -> None:
-    """With `order="round-robin"`, a participant that speaks out of turn gets `NotYourTurn`."""
+    """With `order="round-robin"`, a participant that speaks out of turn gets `Refused`."""
     me = client.sessions.open("debate", participants=["mate"], agent="me", order="round-robin")
     mate = client.sessions.get(me.id, agent="mate")
 
-    with pytest.raises(NotYourTurn, match="turn of 'me'"):
+    with raises_code("not-your-turn", match="turn of 'me'"):
         mate.say("me first")
 
     me.say("for")
@@ -270,7 +264,7 @@ def test_a_session_has_limits(client: Client) -> None:
     )
     session.say("that is all")
 
-    with pytest.raises(SessionFull):
+    with raises_code("session-full"):
         session.say("not quite")
 
 

@@ -93,7 +93,7 @@ def test_the_sum_never_changes_while_writers_are_killed(
 
 
 def test_a_snapshot_keeps_the_log_short(embedded: str, agents: Any) -> None:
-    """A new process starts from the snapshot. One that is behind it gets LogTrimmed."""
+    """A new process starts from the snapshot. One that is behind it gets NotFound (log-trimmed)."""
     with coordq.connect(embedded) as client:
         bank = agents.Bank(client.consensus)
         assert bank.transfer("ann", "bob", 70)

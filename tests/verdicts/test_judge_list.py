@@ -19,9 +19,9 @@ import coordq
 from coordq.client.judge_files import read_judge_list, read_key, write_judge_list
 from coordq.client.sync_api.coordination.judges import JudgesAPI
 from coordq.consensus.byzantine.messages import Phase
-from coordq.errors import InvalidEvidence, InvalidJudgeList
 from coordq.interfaces.cli.root import cli
 from tests.consensus.stores import start_cluster
+from tests.raising import raises_code
 from tests.verdicts.simulator import KEYS, OPERATOR, decision_of, judge_info, list_of, vote_of
 
 NEW = KEYS[9].public_key
@@ -108,7 +108,7 @@ def test_an_exclusion_is_reversible_and_needs_new_evidence_then() -> None:
 
 def test_evidence_for_a_future_list_excludes_nobody() -> None:
     """It would stay valid after every readmission."""
-    with pytest.raises(InvalidEvidence, match="from version 9"):
+    with raises_code("invalid-evidence", match="from version 9"):
         list_of(5).exclude(evidence_against_j0(replace(list_of(5), version=9)), OPERATOR)
 
 
@@ -149,7 +149,7 @@ def test_a_client_refuses_a_list_that_does_not_follow_the_last() -> None:
         for put, why in ((list_of(4), "older"), (fork, "differs"), (stranger, "another operator")):
             write_judge_list("list", put)
 
-            with pytest.raises(InvalidJudgeList, match=why):
+            with raises_code("invalid-judge-list", match=why):
                 api.list()
 
 

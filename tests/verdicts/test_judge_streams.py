@@ -22,6 +22,7 @@ from coordq.engine.verdicts.judge_streams import SIGNED, JudgeStreams
 from coordq.interfaces.cli.root import cli
 from coordq.runtime.verdicts.judge_journal import JudgeJournal
 from tests.clusters import Cluster
+from tests.raising import raises_code
 from tests.servers import Server
 
 
@@ -73,7 +74,7 @@ def test_the_user_is_for_one_database_and_an_open_server_is_reported(each_binary
 
 def test_redis_6_gets_no_user() -> None:
     """There a judge could erase what it may read."""
-    with pytest.raises(errors.ServerTooOld, match="Use Redis 7"):
+    with raises_code("server-too-old", match="Use Redis 7"):
         judge_acl("ann", namespace="main", group="default", password="x", server_version="6.2.14")
 
 

@@ -16,15 +16,8 @@ from coordq.consensus.byzantine.judge_machine import JudgeMachine
 from coordq.consensus.byzantine.judge_record import JudgeRecord, choose_judges
 from coordq.consensus.byzantine.messages import JUDGES_MAX, Phase, VoteMessage
 from coordq.consensus.byzantine.vote_tally import VIEWS_AHEAD_MAX, Dissent, VoteTally
-from coordq.errors import (
-    InvalidCertificate,
-    InvalidDecision,
-    InvalidEvidence,
-    InvalidInput,
-    InvalidOption,
-    TooFewJudges,
-    UnrecognizedData,
-)
+from coordq.errors import InvalidInput, InvalidOption, UnrecognizedData
+from tests.raising import raises_code
 from tests.verdicts.simulator import (
     KEYS,
     OPERATOR,
@@ -151,9 +144,9 @@ def test_votes_of_another_request_neither_certify_nor_accuse(change: dict[str, A
     foreign = certificate_of(decision_of(**change))
     own = vote_of(decision, Phase.COMMIT, 0, b"2")
 
-    with pytest.raises(InvalidCertificate, match="another decision"):
+    with raises_code("invalid-certificate", match="another decision"):
         replace(foreign, decision=decision).verify(list_of(4))
-    with pytest.raises(InvalidEvidence, match="did not sign both"):
+    with raises_code("invalid-evidence", match="did not sign both"):
         Evidence("j0", 1, decision.id, own, foreign.votes[0]).verify(list_of(4))
 
 
@@ -161,13 +154,13 @@ def test_a_requester_cannot_choose_a_group_that_liars_control() -> None:
     """Two liars among seven would be two among four."""
     seven = JudgeList.create(OPERATOR, namespace="main", faults=2, judges=list_of(7).judges)
 
-    with pytest.raises(InvalidDecision, match="7 to 64 judges"):
+    with raises_code("invalid-decision", match="7 to 64 judges"):
         decision_of(4, judge_list=seven)
-    with pytest.raises(InvalidDecision, match="each once"):
+    with raises_code("invalid-decision", match="each once"):
         decision_of(judges=("j0", "j0", "j0", "j1"))
     with pytest.raises(InvalidOption):
         choose_judges(seven, {}, request_id="a", faults=1)
-    with pytest.raises(TooFewJudges):
+    with raises_code("too-few-judges"):
         choose_judges(seven, {}, request_id="a", faults=3)
 
 
@@ -186,7 +179,7 @@ def test_hostile_certificates_are_refused() -> None:
         certificate_of(decision_of(judge_list=replace(list_of(4), judges=list_of(5).judges))),
         certificate_of(decision_of(judge_list=list_of(4, group="other"))),
     ):
-        with pytest.raises(InvalidCertificate):
+        with raises_code("invalid-certificate"):
             bad.verify(list_of(4).admit(judge_info(4), OPERATOR))
 
 
@@ -196,7 +189,7 @@ def test_keys_that_left_cannot_certify_for_an_old_list() -> None:
     one_left = list_of(6).remove("j0", OPERATOR)
 
     certificate.verify(one_left)
-    with pytest.raises(InvalidCertificate, match="more than 1 of its signers"):
+    with raises_code("invalid-certificate", match="more than 1 of its signers"):
         certificate.verify(one_left.remove("j1", OPERATOR))
 
 

@@ -25,6 +25,7 @@ from coordq.work.verdicts.records import record_decision
 from coordq.work.verdicts.verdict import is_answer
 from tests.lost_reply import ENGINES
 from tests.proxy import LossyProxy
+from tests.raising import raises_code
 from tests.verdicts.running_judges import new_group
 from tests.waiting import wait_until
 
@@ -224,9 +225,9 @@ def test_a_worker_cannot_forge_a_verdict(group: JudgeGroup) -> None:
 
     assert b'"HI"' in own
     assert result_with(own.replace(b'"HI"', b'"NO"')).value == "HI"
-    with pytest.raises(errors.InvalidCertificate, match="another task id"):
+    with raises_code("invalid-certificate", match="another task id"):
         result_with(other)
-    with pytest.raises(errors.InvalidCertificate, match="no certificate"):
+    with raises_code("invalid-certificate", match="no certificate"):
         result_with(unsigned)
 
 
@@ -244,7 +245,7 @@ def test_a_certificate_answers_one_request(group: JudgeGroup) -> None:
         (verdict, "shout", HI, Quorum(faults=2), "too few judges"),
         (forged, "shout", HI, Quorum(), "lacks the votes"),
     ]:
-        with pytest.raises(errors.InvalidCertificate, match=words):
+        with raises_code("invalid-certificate", match=words):
             verify(given.to_json(), task, args, quorum=quorum)
 
 
@@ -280,7 +281,7 @@ def test_what_no_judges_can_decide_is_refused_at_once(group: JudgeGroup, tmp_pat
     plain = group.client.tasks.enqueue("shout", HI).id
 
     assert "needs 7" in command(
-        group, "enqueue", "shout", "--faults", "2", code=errors.TooFewJudges.exit_code
+        group, "enqueue", "shout", "--faults", "2", code=errors.Refused.exit_code
     )
     assert "asks for no verdict" in command(group, "judges", "verdict", plain, code=2)
     assert "Another judge uses" in command(group, *judge, group.folder / "j0.key", code=5)

@@ -90,8 +90,8 @@ class AsyncBreakersAPI(AsyncAPIBase):
         concurrency: how many calls this process makes to the subject at once. 0: any number.
         wait_timeout: seconds to wait when there are as many.
 
-        Raises InvalidBreaker, InvalidName. Entering the block raises BulkheadFull, and BreakerOpen
-        with `retry_after`.
+        Raises InvalidInput (invalid-breaker, invalid-name). Entering the block raises BulkheadFull,
+        and BreakerOpen with `retry_after`.
         """
         return AsyncGuard(self, GuardOptions(subject, ignore, concurrency, wait_timeout))
 
@@ -139,7 +139,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
         return await self._run(breakers.list_breakers())
 
     async def get(self, subject: str) -> BreakerView:
-        """Returns one breaker as it is now. Raises BreakerNotFound."""
+        """Returns one breaker as it is now. Raises NotFound (breaker-not-found)."""
         return await self._run(breakers.get(subject))
 
     async def states(self, *subjects: str) -> dict[str, str]:
@@ -155,7 +155,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
         It opens when, within `window` (60 s) and after at least `min_calls` (5), `failures` (5)
         calls and the share `failure_rate` (0.5) have failed, or the share `slow_rate` (0.8) took
         longer than `slow` seconds (0: none is slow). After `recovery` (30 s) it tries `probes` (3)
-        calls. Raises InvalidBreaker, InvalidName.
+        calls. Raises InvalidInput (invalid-breaker, invalid-name).
         """
         return await self._run(breakers.set_thresholds(subject, thresholds))
 
@@ -174,7 +174,7 @@ class AsyncBreakersAPI(AsyncAPIBase):
     async def reset(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker and clears its counters; then it follows its calls again.
 
-        Raises BreakerNotFound.
+        Raises NotFound (breaker-not-found).
         """
         return await self._run(breakers.force(subject, "reset", by=by, reason=reason))
 

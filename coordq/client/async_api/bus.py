@@ -91,9 +91,9 @@ class AsyncBusAPI(AsyncAPIBase):
         which the message is not delivered; compress: True for a body of 4 KiB or more. In a
         listener also max_hops, as in `ctx.publish`.
 
-        Raises InvalidTopic, InvalidMessage, InvalidOption, PayloadTooLarge, ChannelFull, RedisFull,
-        RedisUnreachable, and TopologyDenied when `sender` is an agent that may not send to the
-        receiver.
+        Raises InvalidInput (invalid-topic, invalid-message), InvalidOption, PayloadTooLarge,
+        ChannelFull, RedisFull, RedisUnreachable, and Refused (topology-denied) when `sender` is an
+        agent that may not send to the receiver.
         """
         policy = publish.overflow_policy(on_full, timeout)
         if once is not False:
@@ -148,7 +148,8 @@ class AsyncBusAPI(AsyncAPIBase):
         """Returns an id that is the same for the same arguments, for `publish(..., once=True)`.
 
         channel: where the message is published. origin: the id of what it comes from, such as a
-        task. key: tells several messages of one origin apart. Raises InvalidTopic, InvalidOption.
+        task. key: tells several messages of one origin apart. Raises InvalidInput (invalid-topic),
+        InvalidOption.
         """
         return publish.derive_id(channel, origin, key, self._shards)
 
@@ -164,8 +165,9 @@ class AsyncBusAPI(AsyncAPIBase):
     ) -> PublishResult:
         """Sends a message to all agents that have a mailbox. Options are those of `publish`.
 
-        wait: seconds to wait until all have acknowledged it. Raises DeliveryIncomplete, with the
-            groups `@<agent>` that have not in `facts["missing"]`. The message still waits for them.
+        wait: seconds to wait until all have acknowledged it. Raises CoordqError
+            (delivery-incomplete), with the groups `@<agent>` that have not in `facts["missing"]`.
+            The message still waits for them.
             Raises ChannelFull if it was shed.
         """
         wait_s = arguments.timeout("wait", wait)
@@ -188,8 +190,9 @@ class AsyncBusAPI(AsyncAPIBase):
 
         wait: seconds to wait at most until each group has acknowledged it or given it up.
 
-        A shard remembers about its last 50,000 messages, for a day. Raises MessageNotFound for
-        others, for turns of sessions, and for messages without receivers; InvalidMessage.
+        A shard remembers about its last 50,000 messages, for a day. Raises NotFound
+        (message-not-found) for others, for turns of sessions, and for messages without receivers;
+        InvalidInput (invalid-message).
         """
         deadline, pause_s = monotonic() + (arguments.timeout("wait", wait) or 0), 0.005
         report = await self._run(bus.delivery(self._shards, message_id))
@@ -229,7 +232,7 @@ class AsyncBusAPI(AsyncAPIBase):
         The result says whom and why. An agent whose breaker is half open counts half.
 
         Raises the errors of `publish` and `client.routing.route`, and when nobody is left and there
-        is no fallback: TopologyDenied, ChannelFull, or else NoRoute.
+        is no fallback: Refused (topology-denied), ChannelFull, or else NoRoute.
         """
         from coordq.client.routed_send import RoutedSend, check_request
 
@@ -253,9 +256,9 @@ class AsyncBusAPI(AsyncAPIBase):
         to: an agent, or a topic with a dot, or `topic:<word>`. The first group that answers counts.
         timeout: seconds to wait for the answer. Options are those of `publish`.
 
-        Raises WaitTimeout, AskFailed, AgentNotFound, GroupNotFound when nobody subscribes to the
-        topic, QuestionCycle in a listener for which the answer has to wait, and the errors of
-        `publish`.
+        Raises WaitTimeout, AskFailed, AgentNotFound, NotFound (group-not-found) when nobody
+        subscribes to the topic, AskFailed (question-cycle) in a listener for which the answer has
+        to wait, and the errors of `publish`.
         """
         async for reply in self._ask(to, body, timeout, options, parts=False):
             last = reply
@@ -344,8 +347,8 @@ class AsyncBusAPI(AsyncAPIBase):
         causal_buffer_size: how many messages may wait so. Default: 256.
         causal: what is published with this context depends on all that is received here.
 
-        Raises InvalidTopic, InvalidName, InvalidOption, InvalidTime, GroupNotFound; with
-        order="causal" Conflict when the group has another consumer.
+        Raises InvalidInput (invalid-topic, invalid-name), InvalidOption, NotFound
+        (group-not-found); with order="causal" Conflict when the group has another consumer.
         """
         settings = {
             "visibility": visibility_timeout,
@@ -375,7 +378,7 @@ class AsyncBusAPI(AsyncAPIBase):
         return await self._run(bus.groups(self._shards))
 
     async def group(self, name: str) -> GroupView:
-        """Returns one consumer group. Raises GroupNotFound."""
+        """Returns one consumer group. Raises NotFound (group-not-found)."""
         return await self._run(bus.group(self._shards, name))
 
     async def add_group(self, group: ConsumerGroup) -> None:
@@ -383,7 +386,10 @@ class AsyncBusAPI(AsyncAPIBase):
         await self._run(bus.add_group(self._shards, group))
 
     async def delete_group(self, name: str) -> None:
-        """Deletes a consumer group, with the messages that wait for it. Raises GroupNotFound."""
+        """Deletes a consumer group, with the messages that wait for it.
+
+        Raises NotFound (group-not-found).
+        """
         await self._run(bus.delete_group(self._shards, name))
 
     async def channels(self, *, limit: int = 100) -> list[ChannelView]:
@@ -391,14 +397,17 @@ class AsyncBusAPI(AsyncAPIBase):
         return await self._run(bus.channels(self._shards, limit))
 
     async def channel(self, name: str) -> ChannelView:
-        """Returns one topic or mailbox. Raises ChannelNotFound, InvalidTopic."""
+        """Returns one topic or mailbox.
+
+        Raises NotFound (channel-not-found), InvalidInput (invalid-topic).
+        """
         return await self._run(bus.channel(self._shards, name))
 
     async def set_channel_capacity(self, channel: str, *, max_entries: int, max_bytes: int) -> None:
         """Limits how much a channel holds that is not acknowledged. Default: 10,000 or 32 MiB.
 
         channel: a topic, a mailbox, or a pattern; `**` is the default of all others.
-        max_entries: 0 removes the setting. Raises InvalidTopic, InvalidOption.
+        max_entries: 0 removes the setting. Raises InvalidInput (invalid-topic), InvalidOption.
         """
         await self._run(bus.set_channel_capacity(self._shards, channel, max_entries, max_bytes))
 

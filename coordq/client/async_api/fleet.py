@@ -36,7 +36,7 @@ class AsyncFleetAPI(AsyncAPIBase):
     async def forget(self, worker: str, *, by: str = "an operator") -> int:
         """Removes a worker that will not come back. Returns how many claims it gave back.
 
-        Raises WorkerNotFound, and Refused for a worker that still sends heartbeats.
+        Raises NotFound (worker-not-found), and Refused for a worker that still sends heartbeats.
         """
         return await self._run(fleet.forget_worker(self._shards, worker, by=by))
 

@@ -42,7 +42,7 @@ class AsyncFlowHandle:
         step gives the result of that step alone.
 
         Raises FlowFailed, which names the failed tasks, WaitTimeout, FlowNotFound, and in a task
-        BlockingWait.
+        CoordqError (blocking-wait).
         """
         return await self._flows.result(self.id, timeout=timeout)
 
@@ -143,7 +143,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         timeout: seconds for the whole stream, checked after each read. None: without limit.
 
         Raises FlowNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
-        BlockingWait.
+        CoordqError (blocking-wait).
         """
         flow_lookup.check_id(flow_id)
         return self._poller.follow(flow_id, arguments.timeout("timeout", timeout))
@@ -160,14 +160,14 @@ class AsyncFlowsAPI(AsyncAPIBase):
 
         after: keys or ids of existing tasks that must succeed before the first new ones start.
 
-        Raises FlowEnded, FlowNotFound, and InvalidFlow for a key that exists already.
+        Raises Refused (flow-ended), FlowNotFound, and InvalidFlow for a key that exists already.
         """
         return await self._run(flows.add_tasks(flow_id, flow, after=after))
 
     async def cancel(self, flow_id: str, *, reason: str = "cancelled by request") -> FlowView:
         """Cancels all tasks of a flow that have not ended. Workers are asked to stop running ones.
 
-        Raises FlowNotFound, FlowEnded.
+        Raises FlowNotFound, Refused (flow-ended).
         """
         return await self._run(flows.cancel(flow_id, reason=arguments.reason(reason)))
 

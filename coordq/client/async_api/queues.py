@@ -17,7 +17,7 @@ class AsyncQueuesAPI(AsyncAPIBase):
         return [*(await self._run(queues.read_stats(self._shards))).queues]
 
     async def get(self, name: str) -> Queue:
-        """Returns one queue: its settings and counters. Raises QueueNotFound."""
+        """Returns one queue: its settings and counters. Raises NotFound (queue-not-found)."""
         return await self._run(queues.get_queue(self._shards, name))
 
     async def pause(self, name: str) -> Queue:
@@ -46,7 +46,7 @@ class AsyncQueuesAPI(AsyncAPIBase):
         strict_priority: urgent tasks always go first; else less urgent ones age and get their turn.
         fair: tenants take turns; else tasks start in the order of their age.
 
-        Raises InvalidOption, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         return await self._run(
             queues.set_queue_options(

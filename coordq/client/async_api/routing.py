@@ -46,7 +46,8 @@ class AsyncRoutingAPI(AsyncAPIBase):
         fallback: where texts go that are similar to nothing.
         cache: a coordq.RouteCacheOptions.
 
-        Raises InvalidRoutes, InvalidName, InvalidSetting, InvalidEmbedding.
+        Raises InvalidInput (invalid-routes, invalid-name), InvalidSetting, CoordqError
+        (invalid-embedding).
         """
         router = self.context.router
         await run_in_thread(lambda: router.configure(**options))
@@ -59,7 +60,8 @@ class AsyncRoutingAPI(AsyncAPIBase):
         among: considers only these, such as agents that `client.agents.find` returned.
         fresh: does not use the cache. With either argument nothing is cached.
 
-        Raises InvalidArguments, PayloadTooLarge, InvalidOption, InvalidEmbedding, RedisUnreachable.
+        Raises InvalidArguments, PayloadTooLarge, InvalidOption, CoordqError (invalid-embedding),
+        RedisUnreachable.
         """
         self.context.router.check(text)
         await self._refresh()
@@ -95,7 +97,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
         The conditions are those of `client.agents.find`. It never picks an agent whose breaker,
         `agent:<name>`, is open.
 
-        Raises InvalidOption, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         from coordq.fleet.balance.factory import make_balancer
 

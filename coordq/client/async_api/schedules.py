@@ -55,7 +55,8 @@ class AsyncSchedulesAPI(AsyncAPIBase):
             keeps. Default: only one of the same task.
         Other options are those of coordq.TaskOptions, for each task.
 
-        Raises InvalidSchedule and other InvalidInput, Conflict, RedisFull, RedisUnreachable.
+        Raises InvalidInput (invalid-schedule) and other InvalidInput, Conflict, RedisFull,
+        RedisUnreachable.
         """
         schedule = build_schedule(name, task, args, options)
         view = await self._run(
@@ -70,11 +71,14 @@ class AsyncSchedulesAPI(AsyncAPIBase):
         return await self._run(schedules.list_schedules(self._shards))
 
     async def get(self, name: str) -> ScheduleView:
-        """Returns a schedule and its last runs. Raises ScheduleNotFound, UnrecognizedData."""
+        """Returns a schedule and its last runs.
+
+        Raises NotFound (schedule-not-found), UnrecognizedData.
+        """
         return await self._run(schedules.get(self._shards, name))
 
     async def pause(self, name: str) -> ScheduleView:
-        """Enqueues nothing until the schedule is resumed. Raises ScheduleNotFound."""
+        """Enqueues nothing until the schedule is resumed. Raises NotFound (schedule-not-found)."""
         return await self._run(schedules.pause(self._shards, name, paused=True))
 
     async def resume(self, name: str) -> ScheduleView:
@@ -84,13 +88,16 @@ class AsyncSchedulesAPI(AsyncAPIBase):
     async def trigger(self, name: str) -> AsyncTaskHandle[Any]:
         """Enqueues the task now, also of a paused schedule.
 
-        Raises ScheduleNotFound, QueueFull, ReadOnly.
+        Raises NotFound (schedule-not-found), QueueFull, ReadOnly.
         """
         enqueued = await self._run(schedules.trigger(self._namespace, self._shards, name))
         return AsyncTaskHandle(self._tasks, enqueued)
 
     async def delete(self, name: str) -> None:
-        """Deletes a schedule. Tasks that it has enqueued stay. Raises ScheduleNotFound."""
+        """Deletes a schedule. Tasks that it has enqueued stay.
+
+        Raises NotFound (schedule-not-found).
+        """
         await self._run(schedules.delete_schedule(self._shards, name))
 
     async def next_runs(self, name: str, limit: int = 5) -> builtins.list[datetime]:

@@ -55,8 +55,8 @@ class AsyncSession(AsyncAPIBase):
         envelope: fields of a message, such as correlation_id, causation_id and schema.
 
         A handler that runs again adds no turns as long as it says the same again. Raises
-        SessionNotFound, SessionClosed, NotParticipant, NotYourTurn, SessionFull, Conflict,
-        InvalidMessage, PayloadTooLarge.
+        NotFound (session-not-found), Refused (session-closed, not-participant, not-your-turn,
+        session-full), Conflict, InvalidInput (invalid-message), PayloadTooLarge.
         """
         return await self._run(
             sessions.say(
@@ -71,8 +71,8 @@ class AsyncSession(AsyncAPIBase):
 
         on_part: is called with each part of an answer that is sent in parts.
 
-        Raises WaitTimeout, AskFailed, QuestionCycle in a listener for which `to` waits itself,
-        AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
+        Raises WaitTimeout, AskFailed, AskFailed (question-cycle) in a listener for which `to` waits
+        itself, AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
         """
         limit_s = sessions.positive_seconds("timeout", timeout)
         return await self._run(
@@ -80,7 +80,10 @@ class AsyncSession(AsyncAPIBase):
         )
 
     async def reply(self, turn: Turn, body: Any, /) -> SentTurn:
-        """Answers a question of this session. Raises InvalidMessage if another agent was asked."""
+        """Answers a question of this session.
+
+        Raises InvalidInput (invalid-message) if another agent was asked.
+        """
         return await self._engine.run(sessions.answer(self._speaker, turn, body))
 
     # -- negotiate -----------------------------------------------------------------------------
@@ -108,23 +111,23 @@ class AsyncSession(AsyncAPIBase):
 
         history: receives all earlier turns, too.
 
-        Raises SessionNotFound, SessionClosed, SessionFull, InvalidName, and InvalidOption when
-        this object has no agent.
+        Raises NotFound (session-not-found), Refused (session-closed, session-full), InvalidInput
+        (invalid-name), and InvalidOption when this object has no agent.
         """
         return await self._run(sessions.join(self._shards, self._speaker, role, history=history))
 
     async def invite(self, name: str, /, *, role: str = "") -> int:
         """Invites an agent with a message of kind `invite`. Returns the number of the last turn.
 
-        Raises AgentNotFound, SessionNotFound, SessionClosed, SessionFull.
+        Raises AgentNotFound, NotFound (session-not-found), Refused (session-closed, session-full).
         """
         return await self._run(sessions.invite(self._shards, self._speaker, name, role))
 
     async def leave(self) -> int:
         """Leaves the session. Returns the number of the last turn.
 
-        The session closes with its last participant. Raises SessionNotFound, NotParticipant,
-        InvalidOption.
+        The session closes with its last participant. Raises NotFound (session-not-found), Refused
+        (not-participant), InvalidOption.
         """
         return await self._run(sessions.leave(self._speaker))
 
@@ -135,18 +138,18 @@ class AsyncSession(AsyncAPIBase):
     # -- read ----------------------------------------------------------------------------------
 
     async def get(self) -> SessionView:
-        """Returns the session as it is now. Raises SessionNotFound."""
+        """Returns the session as it is now. Raises NotFound (session-not-found)."""
         view, _ = await self._engine.run(session_calls.get_session(self.id))
         return view
 
     async def transcript(self, *, after: int = 0, limit: int | None = None) -> list[Turn]:
-        """Returns the turns after number `after`, in order. Raises SessionNotFound."""
+        """Returns the turns after number `after`, in order. Raises NotFound (session-not-found)."""
         return await self._run(sessions.transcript(self.id, after, limit))
 
     def follow(self, *, after: int = 0) -> AsyncIterator[Turn]:
         """Yields the turns after number `after`, and waits for new ones until it is closed.
 
-        Raises SessionNotFound.
+        Raises NotFound (session-not-found).
         """
         whole("after", after)
         return self._follow(after)
@@ -194,7 +197,8 @@ class AsyncSessionsAPI(AsyncAPIBase):
         retention: seconds for which it is kept after it has closed.
         id: from coordq.new_id(). Opening the same id again has no effect.
 
-        Raises AgentNotFound, SessionFull, InvalidName, InvalidOption, InvalidTime, InvalidMessage.
+        Raises AgentNotFound, Refused (session-full), InvalidInput (invalid-name), InvalidOption,
+        InvalidInput (invalid-message).
         """
         rules = sessions.rules(
             order=order,

@@ -55,7 +55,8 @@ class AsyncTaskHandle(Generic[R]):
     async def result(self, timeout: float | None = None) -> R:
         """Waits for the result, up to `timeout` seconds. None: without limit.
 
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task CoordqError
+        (blocking-wait).
         """
         return await self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
@@ -87,7 +88,10 @@ class AsyncVerdictHandle(AsyncTaskHandle[Any]):
         self._asked = asked
 
     async def result(self, timeout: float | None = None) -> Any:
-        """Waits for the Verdict. Raises InvalidCertificate unless it answers the request."""
+        """Waits for the Verdict.
+
+        Raises InvalidInput (invalid-certificate) unless it answers the request.
+        """
         return await self._tasks._verdict(self.id, self._asked, timeout)  # noqa: SLF001 - ours
 
 
@@ -120,7 +124,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
         NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`. With a
-        quorum also JudgeNotFound and TooFewJudges.
+        quorum also NotFound (judge-not-found) and Refused (too-few-judges).
         """
         asked = await self._check_quorum((name, args), options) if "quorum" in options else None
         if dependencies.OPTION in options:
@@ -235,7 +239,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         """Waits for the result of a task, up to `timeout` seconds. None: without limit.
 
         The result of a task with a quorum is that of `client.verdicts.get`.
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task CoordqError
+        (blocking-wait).
         """
         queries.check_task_id(task_id)
         limit = arguments.timeout("timeout", timeout)
@@ -297,7 +302,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         timeout: seconds for the whole stream, checked after each read. None: without limit.
 
         Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
-        BlockingWait.
+        CoordqError (blocking-wait).
         """
         queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
@@ -367,7 +372,8 @@ class AsyncTasksAPI(AsyncAPIBase):
         With `task_id` it claims that task for 10 seconds; go on with `claimed(claim.key)`.
         expected_version: the version that the caller saw; another one is a Conflict.
 
-        Raises InvalidName, InvalidOption, InvalidTime; with `task_id` Conflict, TaskNotFound.
+        Raises InvalidInput (invalid-name), InvalidOption, InvalidOption (invalid-time); with
+        `task_id` Conflict, TaskNotFound.
         """
         if isinstance(task_id, EllipsisType):
             from coordq.client.claims.claim_next import claim_next, make_claimant

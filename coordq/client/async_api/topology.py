@@ -50,8 +50,9 @@ class AsyncTopologyAPI(AsyncAPIBase):
         `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `degree_max`,
         `non_members`, `in_flight` and `adapt`. See coordq.Topology.
 
-        Raises InvalidTopology, which names the agents concerned, InvalidName, Conflict; with a
-        consensus store NoMajority and WrongConsensusStore, without one NotReplicated.
+        Raises InvalidInput (invalid-topology), which names the agents concerned, InvalidInput
+        (invalid-name), Conflict; with a consensus store NoMajority and WrongConsensusStore, without
+        one NotReplicated.
         """
         return await self._run(
             topology.put(
@@ -87,7 +88,10 @@ class AsyncTopologyAPI(AsyncAPIBase):
     async def restore(
         self, version: int, *, expected_version: int | None = None, by: str = "operator"
     ) -> TopologyVersion:
-        """Sets an earlier version again, as a new one. Raises TopologyNotFound, Conflict."""
+        """Sets an earlier version again, as a new one.
+
+        Raises NotFound (topology-not-found), Conflict.
+        """
         return await self._run(
             topology.restore(self._store, version, expected_version=expected_version, by=by)
         )

@@ -11,7 +11,7 @@ from coordq.work.queue import WorkerView
 
 
 class AsyncWorkersAPI(AsyncAPIBase):
-    """The live workers of a namespace. Commands raise WorkerNotFound for any other name."""
+    """The live workers of a namespace. Commands raise NotFound for any other name."""
 
     async def list(self) -> builtins.list[WorkerView]:
         """Returns all live workers."""

@@ -25,7 +25,7 @@ from coordq.engine.call import blocking
 from coordq.errors import (
     Conflict,
     CoordqError,
-    InvalidName,
+    InvalidInput,
     InvalidOption,
     QueueFull,
     RedisFull,
@@ -85,10 +85,13 @@ _FINAL_ERRORS: Final = (*READ_ERRORS, UnrecognizedData, TooFewAnswers, Conflict,
 def make_claimant(
     name: str, *, role: str, capabilities: object, names: object, queues: object, lease: object
 ) -> Claimant:
-    """Checks the arguments of a claim. Raises InvalidName, InvalidOption, InvalidTime."""
+    """Checks the arguments of a claim. Raises InvalidInput (invalid-name), InvalidOption."""
     if ":" in check_name("claimant", name):
-        raise InvalidName(
-            f"claimant name {name!r} is not allowed: leave out ':'.", kind="claimant", name=name
+        raise InvalidInput(
+            f"claimant name {name!r} is not allowed: leave out ':'.",
+            code="invalid-name",
+            kind="claimant",
+            name=name,
         )
     return Claimant(
         name,

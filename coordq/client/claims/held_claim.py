@@ -21,9 +21,8 @@ from coordq.engine import keys
 from coordq.errors import (
     CoordqError,
     InvalidArguments,
+    InvalidInput,
     InvalidOption,
-    InvalidTime,
-    InvalidValue,
     PayloadTooLarge,
     RedisUnreachable,
     StaleClaim,
@@ -58,10 +57,14 @@ _log = logging.getLogger("coordq.client")
 
 
 def check_lease(lease: object) -> int:
-    """Returns a lease in milliseconds. Raises InvalidTime."""
+    """Returns a lease in milliseconds. Raises InvalidOption (invalid-time)."""
     lease_ms = round(to_seconds("lease", lease) * 1000)
     if not LEASE_MIN_MS <= lease_ms <= LEASE_MAX_MS:
-        raise InvalidTime(f"lease={lease!r}: give from 0.1 seconds to 12 hours.", option="lease")
+        raise InvalidOption(
+            f"lease={lease!r}: give from 0.1 seconds to 12 hours.",
+            code="invalid-time",
+            option="lease",
+        )
     return lease_ms
 
 
@@ -241,7 +244,10 @@ def with_inputs(namespace: str, claim: Claim) -> Operation[Claim]:
 
 
 def dump_result(claim: Claim, result: Any) -> bytes:
-    """Writes a result by the rules for arguments. Raises InvalidValue, PayloadTooLarge."""
+    """Writes a result by the rules for arguments.
+
+    Raises InvalidInput (invalid-value), PayloadTooLarge.
+    """
     try:
         return dump_args(claim.name, {"result": result}).removeprefix(b'{"result":')[:-1]
     except PayloadTooLarge as error:
@@ -252,7 +258,9 @@ def dump_result(claim: Claim, result: Any) -> bytes:
         ) from error
     except InvalidArguments as error:
         why = str(error).partition(": ")[2]
-        raise InvalidValue(f"Task {claim.id} cannot have this result: {why}") from error
+        raise InvalidInput(
+            f"Task {claim.id} cannot have this result: {why}", code="invalid-value"
+        ) from error
 
 
 def _check_repeat(outcome: TaskOutcome, status: ClaimStatus) -> None:

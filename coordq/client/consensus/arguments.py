@@ -9,7 +9,7 @@ from math import inf
 from typing import Final
 
 from coordq import clock
-from coordq.errors import InvalidName, InvalidTime
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.names import KEY_MAX
 from coordq.number_validation import whole
 from coordq.work.options import to_seconds
@@ -22,10 +22,11 @@ _KEY: Final = re.compile(r"[A-Za-z0-9_./:@=-]{1,200}\Z")
 
 
 def check_key(key: object) -> None:
-    """Raises InvalidName unless `key` can be a key of the registry."""
+    """Raises InvalidInput (invalid-name) unless `key` can be a key of the registry."""
     if not isinstance(key, str) or _KEY.match(key) is None:
-        raise InvalidName(
+        raise InvalidInput(
             f"key {key!r:.60} is not allowed: use 1 to 200 of letters, digits and '_./:@=-'.",
+            code="invalid-name",
             kind="key",
             name=key,
         )
@@ -38,12 +39,13 @@ def check_number(option: str, value: object) -> None:
 
 
 def holder_name(holder: object) -> str:
-    """Returns what a leader calls itself; HOST:PID for None. Raises InvalidName."""
+    """Returns what a leader calls itself; HOST:PID for None. Raises InvalidInput (invalid-name)."""
     if holder is None:
         return f"{socket.gethostname()}:{os.getpid()}"
     if not isinstance(holder, str) or not holder.isprintable() or not 0 < len(holder) <= KEY_MAX:
-        raise InvalidName(
+        raise InvalidInput(
             f"holder {holder!r:.60} is not allowed: use 1 to {KEY_MAX} printable characters.",
+            code="invalid-name",
             kind="holder",
             name=holder,
         )
@@ -51,27 +53,31 @@ def holder_name(holder: object) -> str:
 
 
 def lease_seconds(lease: object) -> float:
-    """Returns the length of a lease. Raises InvalidTime."""
+    """Returns the length of a lease. Raises InvalidOption (invalid-time)."""
     seconds = to_seconds("lease", lease)
     if not LEASE_MIN_S <= seconds <= LEASE_MAX_S:
-        raise InvalidTime(
-            f"lease={lease!r}: give {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds.", option="lease"
+        raise InvalidOption(
+            f"lease={lease!r}: give {LEASE_MIN_S:g} to {LEASE_MAX_S:g} seconds.",
+            code="invalid-time",
+            option="lease",
         )
     return seconds
 
 
 def request_seconds(timeout: object) -> float:
-    """Returns how long a request may take. Raises InvalidTime."""
+    """Returns how long a request may take. Raises InvalidOption (invalid-time)."""
     if seconds := to_seconds("timeout", timeout):
         return seconds
-    raise InvalidTime(f"timeout={timeout!r}: give more than 0 seconds.", option="timeout")
+    raise InvalidOption(
+        f"timeout={timeout!r}: give more than 0 seconds.", code="invalid-time", option="timeout"
+    )
 
 
 def wait_seconds(timeout: object) -> float:
-    """Returns how long to wait; infinity for None. Raises InvalidTime."""
+    """Returns how long to wait; infinity for None. Raises InvalidOption (invalid-time)."""
     return inf if timeout is None else to_seconds("timeout", timeout)
 
 
 def deadline_after(timeout: object) -> float:
-    """Returns when a wait ends, by the monotonic clock. Raises InvalidTime."""
+    """Returns when a wait ends, by the monotonic clock. Raises InvalidOption (invalid-time)."""
     return clock.monotonic() + wait_seconds(timeout)

@@ -9,7 +9,7 @@ from coordq import clock
 from coordq.client.consensus.log_slots import LogSlots
 from coordq.client.consensus.register_scope import PAGE, WAIT_MAX_S, gather_all
 from coordq.consensus.log import LogEntry, LogSlot
-from coordq.errors import LogTrimmed, NoMajority
+from coordq.errors import NoMajority, NotFound
 
 
 class LogCursor:
@@ -20,7 +20,10 @@ class LogCursor:
 
     @classmethod
     async def open(cls, slots: LogSlots, after: int | None) -> LogCursor:
-        """Returns a cursor after an index; None: before the oldest entry. Raises LogTrimmed."""
+        """Returns a cursor after an index; None: before the oldest entry.
+
+        Raises NotFound (log-trimmed).
+        """
         end = await slots.find_end()
         while True:
             if after is not None and after >= end.last_index:
@@ -65,9 +68,10 @@ class LogCursor:
         return entries
 
 
-def _trimmed(slots: LogSlots, after: int, trimmed: int) -> LogTrimmed:
-    return LogTrimmed(
+def _trimmed(slots: LogSlots, after: int, trimmed: int) -> NotFound:
+    return NotFound(
         f"The log {slots.name!r} cannot be read after index {after}: it was trimmed through "
         f"{trimmed}. Start from a newer snapshot of your state.",
+        code="log-trimmed",
         trimmed_index=trimmed,
     )

@@ -20,7 +20,7 @@ from coordq.consensus.log import (
     search_slots,
 )
 from coordq.consensus.register import Register
-from coordq.errors import Conflict, InvalidOption, LogFull, NoMajority, OutcomeUnknown
+from coordq.errors import Conflict, InvalidOption, NoMajority, OutcomeUnknown, Refused
 
 SEARCH_AFTER_CONFLICTS: Final = 4
 """A writer that has lost so many slots in a row may be far behind, and searches for the end."""
@@ -130,9 +130,10 @@ class LogSlots:
                 self._plan_pause(clock.monotonic() - sent_at, has_lost=retries.count > 0)
                 return after
             if state == "blocked":
-                raise LogFull(
+                raise Refused(
                     f"The log {self.name!r} holds {self._ring_slots:,} batches. Nothing was "
-                    "appended; call trim() for the entries that nobody needs any more."
+                    "appended; call trim() for the entries that nobody needs any more.",
+                    code="log-full",
                 )
             retries.lost()  # without a pause, in which the next slot would be taken too
             if state == "trimmed" or retries.count % SEARCH_AFTER_CONFLICTS == 0:

@@ -16,7 +16,7 @@ from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.consensus.open_store import open_store
 from coordq.engine.consensus.redis_store import RedisStore
 from coordq.engine.redis_url import RedisURL
-from coordq.errors import ClientClosed, NoConsensusStore
+from coordq.errors import ClientClosed, InvalidSetting
 
 T = TypeVar("T")
 OWN_REDIS: Final = "redis"
@@ -51,11 +51,15 @@ class StoreConnections:
         self.observer = lru_cache(REMEMBERED_NAMES)(self._new_observer)
 
     def scope(self, address: ScopeAddress) -> RegisterScope:
-        """Returns the registers at an address. Raises NoConsensusStore, InvalidURL."""
+        """Returns the registers at an address.
+
+        Raises InvalidSetting (no-consensus-store), InvalidInput (invalid-url).
+        """
         if address.url is None:
-            raise NoConsensusStore(
+            raise InvalidSetting(
                 "This needs etcd. Set COORDQ_CONSENSUS or connect(consensus=...) to its address; "
-                "`coordq consensus dev` starts one on this machine."
+                "`coordq consensus dev` starts one on this machine.",
+                code="no-consensus-store",
             )
         if address.url not in self._stores:
             is_redis = address.url == OWN_REDIS

@@ -116,7 +116,7 @@ class ColdTier:
                 self._announced_embedder = search.embedder
 
     def get(self, entry_id: str) -> Operation[MemoryEntry]:
-        """Returns an entry whose text is not in Redis. Raises MemoryEntryNotFound."""
+        """Returns an entry whose text is not in Redis. Raises NotFound (memory-entry-not-found)."""
         store, _ = yield from self.open()
         rows = {} if store is None else (yield from self.blocking(store.get, [entry_id]))
         entries = [stored.entry for stored in read_stored(list(rows.values()))]

@@ -71,7 +71,10 @@ class MemoryEmbedder:
         return self._embedder is not None
 
     def embed(self, texts: Sequence[str]) -> list[bytes]:
-        """A vector for each text, after `load` has returned True. Raises InvalidEmbedding."""
+        """A vector for each text, after `load` has returned True.
+
+        Raises CoordqError (invalid-embedding).
+        """
         matrix = embedded(choose(self._embedder), [text[:TEXT_MAX] for text in texts])
         return [pack_vector(vector) for vector in matrix]
 

@@ -79,7 +79,7 @@ def recommend_agents(
     similar_to: str = "",
     **given: Any,
 ) -> Operation[list[Recommendation]]:
-    """Returns the best agents. Raises InvalidOption, InvalidName."""
+    """Returns the best agents. Raises InvalidOption, InvalidInput (invalid-name)."""
     whole("limit", limit, 1, AGENTS_MAX)
     if isinstance(preferred, str) or not isinstance(preferred, Collection):
         raise InvalidOption(

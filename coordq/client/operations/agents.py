@@ -76,7 +76,7 @@ def make_query(
     max_load: float | None = None,
     state: str = "online",
 ) -> AgentQuery:
-    """Builds a query from checked conditions. Raises InvalidOption, InvalidName."""
+    """Builds a query from checked conditions. Raises InvalidOption, InvalidInput (invalid-name)."""
     for kind, name in (("role", role), ("task", task), ("zone", zone)):
         if name:
             check_name(kind, name)
@@ -102,7 +102,10 @@ def check_limit(limit: object) -> int | None:
 
 
 def find(directory: Directory, limit: int | None, **given: Any) -> Operation[list[AgentView]]:
-    """Returns agents that meet all conditions. Raises InvalidOption, InvalidName."""
+    """Returns agents that meet all conditions.
+
+    Raises InvalidOption, InvalidInput (invalid-name).
+    """
     most, asked = check_limit(limit), make_query(**given)
     yield from update_directory(directory)
     return directory.find(asked, most)
@@ -123,7 +126,10 @@ def register(
     expected_version: int | None = None,
     **given: Any,
 ) -> Operation[AgentView]:
-    """Registers an agent outside of workers. Raises InvalidAgent, Conflict, Refused."""
+    """Registers an agent outside of workers.
+
+    Raises InvalidInput (invalid-agent), Conflict, Refused.
+    """
     profile = make_profile(name, ttl=ttl, **given)
     _check_load("load", load)
     _check_version(expected_version)
@@ -161,7 +167,7 @@ def update(
 ) -> Operation[AgentView]:
     """Overrides parts of an agent's own profile.
 
-    Raises AgentNotFound, InvalidAgent, Conflict.
+    Raises AgentNotFound, InvalidInput (invalid-agent), Conflict.
     """
     check_agent_name(name)
     check_name("operator", by)

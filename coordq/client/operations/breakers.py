@@ -9,7 +9,7 @@ from threading import Lock
 from typing import Any, Final
 
 from coordq.client.operations.operation import Operation
-from coordq.errors import BreakerNotFound, BreakerOpen, BulkheadFull, InvalidBreaker
+from coordq.errors import BreakerOpen, BulkheadFull, InvalidInput, NotFound
 from coordq.fleet import own_changes
 from coordq.fleet.breaker import store
 from coordq.fleet.breaker.bulkhead import check_limit
@@ -40,8 +40,10 @@ class GuardOptions:
         if not isinstance(self.ignore, tuple) or not all(
             isinstance(kind, type) and issubclass(kind, BaseException) for kind in self.ignore
         ):
-            raise InvalidBreaker(
-                f"ignore={self.ignore!r}: give a tuple of exceptions.", field="ignore"
+            raise InvalidInput(
+                f"ignore={self.ignore!r}: give a tuple of exceptions.",
+                code="invalid-breaker",
+                field="ignore",
             )
 
     def failed(self, kind: type[BaseException] | None) -> bool | None:
@@ -81,13 +83,19 @@ class BreakerCache:
 
 
 def check_retries(retries: Any, delay: Any) -> None:
-    """Raises InvalidBreaker for retries or a delay outside of their range."""
+    """Raises InvalidInput (invalid-breaker) for retries or a delay outside of their range."""
     if not is_whole(retries, 0, RETRIES_MAX):
-        raise InvalidBreaker(
-            f"retries={retries!r}: give a whole number up to {RETRIES_MAX}.", field="retries"
+        raise InvalidInput(
+            f"retries={retries!r}: give a whole number up to {RETRIES_MAX}.",
+            code="invalid-breaker",
+            field="retries",
         )
     if not is_number(delay, 0, DELAY_MAX_S):
-        raise InvalidBreaker(f"delay={delay!r}: give seconds up to {DELAY_MAX_S:g}.", field="delay")
+        raise InvalidInput(
+            f"delay={delay!r}: give seconds up to {DELAY_MAX_S:g}.",
+            code="invalid-breaker",
+            field="delay",
+        )
 
 
 def pause_s(delay: float, attempt: int) -> float:
@@ -124,13 +132,15 @@ def _due(view: BreakerView) -> str:
 
 
 def get(subject: str) -> Operation[BreakerView]:
-    """Reads one breaker. Raises BreakerNotFound."""
+    """Reads one breaker. Raises NotFound (breaker-not-found)."""
     (view,) = yield store.get_breakers(subject)
     if not view.known:
         found = yield from list_breakers()
         names = ", ".join(one.subject for one in found[:20]) or "none yet"
-        raise BreakerNotFound(
-            f"There is no breaker for {subject!r}; there are: {names}.", subject=subject
+        raise NotFound(
+            f"There is no breaker for {subject!r}; there are: {names}.",
+            code="breaker-not-found",
+            subject=subject,
         )
     seen: BreakerView = view
     return seen

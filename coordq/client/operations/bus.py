@@ -22,13 +22,7 @@ from coordq.bus.delivery_report import (
 from coordq.bus.queries import ChannelView, GroupView
 from coordq.client.operations.operation import Operation, chunks
 from coordq.engine.call import Call
-from coordq.errors import (
-    ChannelNotFound,
-    DeliveryIncomplete,
-    GroupNotFound,
-    InvalidMessage,
-    MessageNotFound,
-)
+from coordq.errors import CoordqError, InvalidInput, NotFound
 from coordq.ids import is_id, shard_of
 from coordq.number_validation import whole
 
@@ -45,7 +39,10 @@ def add_group(shards: int, group: ConsumerGroup, *, only_new: bool = False) -> O
 
 
 def delete_group(shards: int, name: str) -> Operation[None]:
-    """Deletes a consumer group and the messages that wait for it. Raises GroupNotFound."""
+    """Deletes a consumer group and the messages that wait for it.
+
+    Raises NotFound (group-not-found).
+    """
     check_group(name)
     known = False
     for shard in range(shards):
@@ -56,7 +53,9 @@ def delete_group(shards: int, name: str) -> Operation[None]:
             swept: BusCleanupPage = yield cleanup(shard, cursor)
             cursor, pages = swept.cursor, pages + 1
     if not known:
-        raise GroupNotFound(f"There is no group {name!r}: `coordq bus groups` lists them.")
+        raise NotFound(
+            f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
+        )
 
 
 def set_channel_capacity(
@@ -76,12 +75,13 @@ def channel_capacities() -> Operation[list[channel_capacity.ChannelCapacity]]:
 
 
 def channel(shards: int, name: str) -> Operation[ChannelView]:
-    """Reads one channel. Raises ChannelNotFound."""
+    """Reads one channel. Raises NotFound (channel-not-found)."""
     shard = shard_of_channel(check_channel(name), shards)
     found: list[ChannelView] = yield queries.list_channels(shard, name)
     if not found:
-        raise ChannelNotFound(
-            f"Channel {name!r} has no messages and had none lately: see `coordq bus list`."
+        raise NotFound(
+            f"Channel {name!r} has no messages and had none lately: see `coordq bus list`.",
+            code="channel-not-found",
         )
     return found[0]
 
@@ -119,17 +119,24 @@ def groups(shards: int, name: str = "") -> Operation[list[GroupView]]:
 
 
 def group(shards: int, name: str) -> Operation[GroupView]:
-    """Reads one consumer group. Raises GroupNotFound."""
+    """Reads one consumer group. Raises NotFound (group-not-found)."""
     found = yield from groups(shards, check_group(name))
     if not found:
-        raise GroupNotFound(f"There is no group {name!r}: `coordq bus groups` lists them.")
+        raise NotFound(
+            f"There is no group {name!r}: `coordq bus groups` lists them.", code="group-not-found"
+        )
     return found[0]
 
 
 def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
-    """Reads what became of a message. Raises InvalidMessage, MessageNotFound."""
+    """Reads what became of a message.
+
+    Raises InvalidInput (invalid-message), NotFound (message-not-found).
+    """
     if not isinstance(message_id, str) or not is_id(message_id):
-        raise InvalidMessage(f"{message_id!r:.60} is not an id: give `publish(...).id`.")
+        raise InvalidInput(
+            f"{message_id!r:.60} is not an id: give `publish(...).id`.", code="invalid-message"
+        )
     for offset in range(shards):  # an id that the publisher chose may name another shard
         shard = (shard_of(message_id) + offset) % shards
         lines = yield from _read_delivery_log(shard, message_id)
@@ -139,9 +146,10 @@ def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
             before, lines = lines, (yield from _read_delivery_log(shard, message_id))
             if lines == before:
                 return DeliveryReport(message_id, lines[-1].place[1:], states)
-    raise MessageNotFound(
+    raise NotFound(
         f"There is no record of message {message_id}. Check the id: a shard remembers about its "
         "last 50,000 messages for a day, but no turns of sessions, and none without receivers.",
+        code="message-not-found",
         id=message_id,
     )
 
@@ -173,13 +181,14 @@ def _group_deliveries(
 
 
 def check_delivered(report: DeliveryReport) -> None:
-    """Raises DeliveryIncomplete unless all groups have acknowledged a message."""
+    """Raises CoordqError (delivery-incomplete) unless all groups have acknowledged a message."""
     missing = [f"{one.group} ({one.state})" for one in report.groups if one.state != "acknowledged"]
     if missing:
         more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
-        raise DeliveryIncomplete(
+        raise CoordqError(
             f"Message {report.id} was published, but not acknowledged by "
             f"{', '.join(missing[:NAMED_MAX])}{more}: see `coordq bus delivery {report.id}`.",
+            code="delivery-incomplete",
             id=report.id,
             missing=list(report.missing),
         )

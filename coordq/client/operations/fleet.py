@@ -10,7 +10,7 @@ from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.durations import format_duration
 from coordq.engine import agent_keys, keys
-from coordq.errors import InvalidOption, Refused, WorkerNotFound
+from coordq.errors import InvalidOption, NotFound, Refused
 from coordq.fleet import read_only as fleet_read_only
 from coordq.fleet import spawner_registry
 from coordq.fleet.agents import stats as agent_statistics
@@ -55,7 +55,7 @@ def agent_stats(namespace: str, shards: int) -> Operation[tuple[AgentStats, ...]
 def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:
     """Removes a silent worker and releases its claims. Returns their number.
 
-    Raises WorkerNotFound, and Refused for a worker that sends heartbeats.
+    Raises NotFound (worker-not-found), and Refused for a worker that sends heartbeats.
     """
     check_name("worker", worker)
     view: FleetData = yield membership_status.get_members()
@@ -63,8 +63,10 @@ def forget_worker(shards: int, worker: str, *, by: str) -> Operation[int]:
     worker_info = view.worker_infos.get(worker)
     if member is None and worker_info is None and worker not in view.beats:
         names = join_names(sorted({*view.member_list.members, *view.beats})) or "none"
-        raise WorkerNotFound(
-            f"No worker {worker!r} is in the fleet; there are: {names}.", worker=worker
+        raise NotFound(
+            f"No worker {worker!r} is in the fleet; there are: {names}.",
+            code="worker-not-found",
+            worker=worker,
         )
     known = member or member_list.new_member(
         worker, worker_info or member_list.WorkerInfo(), now_ms=view.now_ms, last_beat_ms=0

@@ -79,7 +79,10 @@ def run_flow(plan: FlowPlan, *, force: bool, durability: str) -> Operation[None]
 
 
 def list_flows(shards: int, *, state: str, name: str, limit: int) -> Operation[list[FlowView]]:
-    """Reads flows without their steps, newest first. Raises InvalidOption, InvalidName."""
+    """Reads flows without their steps, newest first.
+
+    Raises InvalidOption, InvalidInput (invalid-name).
+    """
     whole("limit", limit)
     name = arguments.wanted("flow", name)
     if state and state not in STATES:
@@ -171,7 +174,7 @@ def render(drawn: Graph, form: str) -> str:
 def add_tasks(flow_id: str, flow: Flow, *, after: Any) -> Operation[dict[str, str]]:
     """Adds the tasks of `flow` to a running flow. Returns their ids.
 
-    Raises FlowNotFound, FlowEnded, InvalidFlow.
+    Raises FlowNotFound, Refused (flow-ended), InvalidFlow.
     """
     view = yield from get(flow_id, steps=True)
     made = flow.plan(shard_of(flow_id))
@@ -214,7 +217,7 @@ def _member(view: FlowView, which: str) -> str:
 
 
 def cancel(flow_id: str, *, reason: str) -> Operation[FlowView]:
-    """Cancels all tasks that have not ended. Raises FlowNotFound, FlowEnded."""
+    """Cancels all tasks that have not ended. Raises FlowNotFound, Refused (flow-ended)."""
     done: store.PageResult = yield store.cancel(check_id(flow_id), reason=reason)
     while done.more:
         done = yield store.cancel(flow_id, offset=done.offset, reason=reason)

@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Any
 
 from coordq.client.operations.operation import Operation, chunks
-from coordq.errors import InvalidLimit, LimitNotFound
+from coordq.errors import InvalidInput, NotFound
 from coordq.number_validation import is_number
 from coordq.work.limits import store
 from coordq.work.limits.limit import PERIOD_MAX_S, Limit, encode_limit_name
@@ -41,7 +41,10 @@ def list_limits(shards: int, *slots: str) -> Operation[list[LimitView]]:
 
 
 def get(shards: int, name: str) -> Operation[LimitView]:
-    """Reads one limit, or one key of it. Raises LimitNotFound, InvalidLimit, InvalidName."""
+    """Reads one limit, or one key of it.
+
+    Raises NotFound (limit-not-found), InvalidInput (invalid-limit, invalid-name).
+    """
     view: LimitView
     (view,) = yield from list_limits(shards, encode_limit_name(name))
     if view.limit is None and view.paused_ms == 0 and not view.waiting:
@@ -49,14 +52,19 @@ def get(shards: int, name: str) -> Operation[LimitView]:
     return view
 
 
-def _unknown(shards: int, name: str) -> Operation[LimitNotFound]:
+def _unknown(shards: int, name: str) -> Operation[NotFound]:
     views = yield from list_limits(shards)
     names = ", ".join(view.slot for view in views if view.is_exact) or "none yet"
-    return LimitNotFound(f"There is no limit {name!r}; there are: {names[:500]}.", name=name)
+    return NotFound(
+        f"There is no limit {name!r}; there are: {names[:500]}.", code="limit-not-found", name=name
+    )
 
 
 def delete_limit(shards: int, name: str) -> Operation[None]:
-    """Deletes a limit, and starts the tasks that waited for it. Raises LimitNotFound."""
+    """Deletes a limit, and starts the tasks that waited for it.
+
+    Raises NotFound (limit-not-found).
+    """
     slot = encode_limit_name(name)
     known = False
     for shard in range(shards):
@@ -86,9 +94,10 @@ def _ms(seconds: Any) -> int | None:
         return None
     length = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
     if not is_number(length, 0, PERIOD_MAX_S) or length == 0:
-        raise InvalidLimit(
+        raise InvalidInput(
             f"A limit cannot be paused for {seconds!r}: give seconds or a timedelta, up to a year; "
             "without any it is paused until it is resumed.",
+            code="invalid-limit",
             field="seconds",
         )
     return max(1, round(length * 1000))

@@ -31,9 +31,8 @@ from coordq.engine.call import Call, blocking
 from coordq.errors import (
     AgentNotFound,
     ChannelFull,
-    InvalidMessage,
+    InvalidInput,
     InvalidOption,
-    InvalidTopic,
     RedisUnreachable,
     Refused,
 )
@@ -69,7 +68,7 @@ class OverflowPolicy:
 
 
 def overflow_policy(on_full: object, timeout: object) -> OverflowPolicy:
-    """Checks `on_full` and `timeout`. Raises InvalidOption, InvalidTime."""
+    """Checks `on_full` and `timeout`. Raises InvalidOption."""
     if on_full not in MODES:
         raise InvalidOption(
             f"on_full={on_full!r}: use one of {', '.join(MODES)}.", option="on_full"
@@ -95,12 +94,17 @@ def publish_once(policy: OverflowPolicy, once: object, message_id: object) -> Ov
 def new_message(
     shards: int, channel: object, body: Any, envelope: dict[str, Any]
 ) -> OutgoingMessage:
-    """Builds a message. Raises InvalidTopic, InvalidName, InvalidMessage, PayloadTooLarge."""
+    """Builds a message.
+
+    Raises InvalidInput (invalid-topic, invalid-name, invalid-message), PayloadTooLarge.
+    """
     name = _check_channel(channel)
     fields = dict(envelope)
     message_id = fields.pop("id", None)
     if message_id is not None and (not isinstance(message_id, str) or not is_id(message_id)):
-        raise InvalidMessage(f"id={message_id!r}: make ids with coordq.new_id().")
+        raise InvalidInput(
+            f"id={message_id!r}: make ids with coordq.new_id().", code="invalid-message"
+        )
     return _template(fields, name).encode_message(
         name, body, message_id or new_message_id(name, shards)
     )
@@ -115,8 +119,9 @@ def new_messages(
     messages = []
     for item in items:
         if not isinstance(item, tuple | list) or len(item) not in {2, 3}:
-            raise InvalidMessage(
-                f"{str(item)[:60]!r}: give (topic, body) or (topic, body, envelope) for each."
+            raise InvalidInput(
+                f"{str(item)[:60]!r}: give (topic, body) or (topic, body, envelope) for each.",
+                code="invalid-message",
             )
         if len(item) > 2 or shared is None:  # noqa: PLR2004 - it has an envelope of its own
             channel, body, *own = item
@@ -132,10 +137,15 @@ def new_messages(
 
 
 def _check_channel(channel: object) -> str:
-    """Returns the channel if anybody may publish to it. Raises InvalidTopic, InvalidName."""
+    """Returns the channel if anybody may publish to it.
+
+    Raises InvalidInput (invalid-topic, invalid-name).
+    """
     name = check_channel(channel)
     if name[0] == "~":
-        raise InvalidTopic("Messages of a session are its turns: use client.sessions.")
+        raise InvalidInput(
+            "Messages of a session are its turns: use client.sessions.", code="invalid-topic"
+        )
     return name
 
 
@@ -151,9 +161,10 @@ def _template(fields: dict[str, Any], to: str) -> EnvelopeTemplate:
         if "unexpected keyword" not in str(error):
             raise
         option = str(error).rpartition("'")[0].rpartition("'")[2]
-        raise InvalidMessage(
+        raise InvalidInput(
             f"A message has no {option!r}; it has: priority, sender, kind, correlation_id, "
-            "causation_id, trace, schema, expires, compress."
+            "causation_id, trace, schema, expires, compress.",
+            code="invalid-message",
         ) from error
 
 
@@ -163,7 +174,7 @@ def new_message_id(channel: str, shards: int) -> str:
 
 
 def derive_id(channel: object, origin: object, key: object, shards: int) -> str:
-    """Returns the id for these arguments. Raises InvalidTopic, InvalidOption."""
+    """Returns the id for these arguments. Raises InvalidInput (invalid-topic), InvalidOption."""
     name = _check_channel(channel)
     for option, text in (("origin", origin), ("key", key)):
         if not isinstance(text, str) or not text:

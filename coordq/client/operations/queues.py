@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordq.client.operations.operation import Operation
-from coordq.errors import QueueNotFound
+from coordq.errors import NotFound
 from coordq.work import queue as queues
 from coordq.work.queue import NamespaceStats, Queue
 
@@ -18,7 +18,7 @@ def read_stats(shards: int) -> Operation[NamespaceStats]:
 
 
 def get_queue(shards: int, name: str) -> Operation[Queue]:
-    """Reads one queue. Raises QueueNotFound, UnrecognizedData."""
+    """Reads one queue. Raises NotFound (queue-not-found), UnrecognizedData."""
     stats = yield from read_stats(shards)
     for queue in stats.queues:
         if queue.name == name:
@@ -26,11 +26,16 @@ def get_queue(shards: int, name: str) -> Operation[Queue]:
     for shard in range(shards):  # it may have been skipped: then this raises the reason
         yield queues.get_namespace_stats(shard)
     names = ", ".join(queue.name for queue in stats.queues) or "none yet"
-    raise QueueNotFound(f"There is no queue {name!r}; there are: {names}.", queue=name)
+    raise NotFound(
+        f"There is no queue {name!r}; there are: {names}.", code="queue-not-found", queue=name
+    )
 
 
 def set_queue_options(shards: int, name: str, **options: int | bool | None) -> Operation[Queue]:
-    """Changes the options of a queue on every shard. Raises InvalidOption, InvalidName."""
+    """Changes the options of a queue on every shard.
+
+    Raises InvalidOption, InvalidInput (invalid-name).
+    """
     parts: list[Queue] = []
     for shard in range(shards):
         part: Queue = yield queues.set_queue_options(shard, name, shards=shards, **options)
@@ -39,7 +44,10 @@ def set_queue_options(shards: int, name: str, **options: int | bool | None) -> O
 
 
 def purge_queue(shards: int, name: str) -> Operation[int]:
-    """Cancels all waiting tasks of a queue. Returns their number. Raises QueueNotFound."""
+    """Cancels all waiting tasks of a queue. Returns their number.
+
+    Raises NotFound (queue-not-found).
+    """
     yield from get_queue(shards, name)
     total = 0
     for shard in range(shards):

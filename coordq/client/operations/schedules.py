@@ -10,7 +10,7 @@ from typing import Final
 from coordq.client.operations.operation import Operation
 from coordq.client.operations.shared_backlog import find_room, full_error
 from coordq.engine.call import Call
-from coordq.errors import Conflict, InvalidSchedule, QueueFull, ScheduleNotFound, UnrecognizedData
+from coordq.errors import Conflict, InvalidInput, NotFound, QueueFull, UnrecognizedData
 from coordq.fleet.election import get_leader
 from coordq.fleet.spawner_registry import list_spawners
 from coordq.names import check_name
@@ -36,7 +36,7 @@ def _read_schedule(shards: int, name: str) -> Operation[tuple[SchedulePage, Sche
 
 
 def get(shards: int, name: str) -> Operation[ScheduleView]:
-    """Reads one schedule. Raises ScheduleNotFound, UnrecognizedData."""
+    """Reads one schedule. Raises NotFound (schedule-not-found), UnrecognizedData."""
     seen, _ = yield from _known(shards, name)
     return (yield from _with_warnings(seen))[0]
 
@@ -79,7 +79,11 @@ def _known(shards: int, name: str) -> Operation[tuple[SchedulePage, ScheduleView
     if view is None:
         listed = yield from list_schedules(shards)
         names = ", ".join(one.name for one in listed[:20]) or "none yet"
-        raise ScheduleNotFound(f"There is no schedule {name!r}; there are: {names}.", name=name)
+        raise NotFound(
+            f"There is no schedule {name!r}; there are: {names}.",
+            code="schedule-not-found",
+            name=name,
+        )
     if view.problem:
         raise UnrecognizedData(
             f"Schedule {name!r} holds something coordq did not write ({view.problem}). "
@@ -109,7 +113,7 @@ def add(
     """Adds a schedule. The same one again changes nothing; another one needs `may_replace`.
 
     may_replace: None allows it if both are schedules of the same task.
-    Raises Conflict, InvalidSchedule.
+    Raises Conflict, InvalidInput (invalid-schedule).
     """
     shard = shard_of_schedule(made.name, shards)
     while True:
@@ -125,8 +129,9 @@ def add(
         anchor = _anchor(made, readable, seen.now_ms)
         next_ms = occurrences.next_occurrence(made, anchor_ms=anchor, after_ms=seen.now_ms)
         if next_ms is None and not _still_due(made, readable, seen.now_ms):
-            raise InvalidSchedule(
+            raise InvalidInput(
                 f"Schedule {made.name!r} would never run: no slot lies between now and its end.",
+                code="invalid-schedule",
                 field="end",
             )
         is_paused = paused or (readable is not None and readable.paused)
@@ -190,7 +195,7 @@ def _taken(made: Schedule, old: ScheduleView) -> Conflict:
 def pause(shards: int, name: str, *, paused: bool) -> Operation[ScheduleView]:
     """Pauses or resumes a schedule. Runs during a pause do not count as missed.
 
-    Raises ScheduleNotFound.
+    Raises NotFound (schedule-not-found).
     """
     shard = shard_of_schedule(check_name("schedule", name), shards)
     while True:
@@ -205,7 +210,7 @@ def pause(shards: int, name: str, *, paused: bool) -> Operation[ScheduleView]:
 def trigger(namespace: str, shards: int, name: str) -> Operation[EnqueueResult]:
     """Enqueues the task of a schedule now, also of a paused one.
 
-    Raises ScheduleNotFound, QueueFull, ReadOnly.
+    Raises NotFound (schedule-not-found), QueueFull, ReadOnly.
     """
     shard = shard_of_schedule(check_name("schedule", name), shards)
     while True:
@@ -224,7 +229,7 @@ def trigger(namespace: str, shards: int, name: str) -> Operation[EnqueueResult]:
 
 
 def delete_schedule(shards: int, name: str) -> Operation[None]:
-    """Deletes a schedule, also one that cannot be read. Raises ScheduleNotFound."""
+    """Deletes a schedule, also one that cannot be read. Raises NotFound (schedule-not-found)."""
     _, view = yield from _read_schedule(shards, name)
     if view is None:
         yield from _known(shards, name)

@@ -28,11 +28,12 @@ from coordq.engine import bus_keys, keys
 from coordq.engine.call import Call
 from coordq.errors import (
     Conflict,
-    InvalidMessage,
+    InvalidInput,
     InvalidOption,
-    SessionFull,
-    SessionNotFound,
+    NotFound,
+    Refused,
     WaitTimeout,
+    is_error,
 )
 from coordq.hops import next_hop
 from coordq.ids import is_id, new_id, shard_of
@@ -79,18 +80,19 @@ class SessionSpeaker:
 
 
 def check_session(session_id: object) -> str:
-    """Returns `session_id` if it has the form of an id. Raises SessionNotFound."""
+    """Returns `session_id` if it has the form of an id. Raises NotFound (session-not-found)."""
     if not isinstance(session_id, str) or not is_id(session_id):
-        raise SessionNotFound(
+        raise NotFound(
             f"{session_id!r:.60} is not a session: ids have 22 characters, as "
             "`coordq bus session list` shows.",
+            code="session-not-found",
             id=session_id,
         )
     return session_id
 
 
 def rules(**given: Any) -> SessionRules:
-    """Builds the rules of a session. Raises InvalidOption, InvalidTime."""
+    """Builds the rules of a session. Raises InvalidOption."""
     order = given["order"]
     if order not in session_calls.ORDERS:
         raise InvalidOption(
@@ -109,7 +111,7 @@ def rules(**given: Any) -> SessionRules:
 
 
 def parse_participants(given: Participants) -> list[tuple[str, str]]:
-    """Returns names and roles, each once. Raises InvalidName, InvalidOption."""
+    """Returns names and roles, each once. Raises InvalidInput (invalid-name), InvalidOption."""
     if isinstance(given, str):
         raise InvalidOption(f"participants={given!r}: give a list of names.", option="participants")
     pairs = given.items() if isinstance(given, Mapping) else given
@@ -141,7 +143,9 @@ def _open_or_join(call: Call[T]) -> Operation[T]:
     while True:
         try:
             result: T = yield call
-        except SessionFull as error:
+        except Refused as error:
+            if not is_error(error, "session-full"):
+                raise
             if not more or "name" not in error.facts:
                 raise
         else:
@@ -164,7 +168,7 @@ def join(shards: int, speaker: SessionSpeaker, role: str, *, history: bool) -> O
         check_name("role", role)
     yield session_calls.get_session(
         speaker.session_id
-    )  # raises SessionNotFound before a mailbox is created
+    )  # raises session-not-found before a mailbox is created
     yield from bus.add_group(shards, ConsumerGroup(mailbox(speaker.name)), only_new=True)
     call = session_calls.update_participants(
         speaker.session_id, "j", speaker.name, role=role, history=history
@@ -209,7 +213,9 @@ def say(
     """Sends the next turn."""
     _speaker_name(speaker)
     if kind in session_calls.SYSTEM:
-        raise InvalidMessage(f"kind={kind!r} is reserved for the session's own notices.")
+        raise InvalidInput(
+            f"kind={kind!r} is reserved for the session's own notices.", code="invalid-message"
+        )
     header: dict[str, Any] = {"sender": speaker.name, "kind": kind, **envelope}
     if speaker.acting and speaker.acting != speaker.name:
         header["causation_id"] = f"stand-in:{speaker.acting}"
@@ -288,12 +294,13 @@ def _take_parts(collector: ReplyCollector, entries: Any, on_part: OnPart | None)
 
 
 def answer(speaker: SessionSpeaker, question: Turn, body: Any) -> Call[SentTurn]:
-    """Answers a question. Raises InvalidMessage if it was put to somebody else."""
+    """Answers a question. Raises InvalidInput (invalid-message) if it was put to somebody else."""
     name = _speaker_name(speaker)
     if question.message.reply_to and question.to and name not in question.to:
-        raise InvalidMessage(
+        raise InvalidInput(
             f"Turn {question.number} asks {', '.join(question.to)}, so {name!r} cannot answer it. "
-            "Use `say` to add something."
+            "Use `say` to add something.",
+            code="invalid-message",
         )
     return session_calls.answer(question.message, body, name)
 
@@ -402,5 +409,5 @@ def list_sessions(shards: int, name: str, limit: int) -> Operation[list[SessionV
 
 
 def positive_seconds(option: str, value: float | timedelta) -> float:
-    """Returns a time in seconds. Raises InvalidTime."""
+    """Returns a time in seconds. Raises InvalidOption (invalid-time)."""
     return to_seconds(option, value, zero=False)

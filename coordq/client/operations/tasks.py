@@ -193,7 +193,10 @@ def get_task(task_id: str) -> Operation[Task]:
 def list_tasks(
     shards: int, *, state: TaskState | None, queue: str, name: str, limit: int
 ) -> Operation[list[Task]]:
-    """Reads up to `limit` tasks, state by state. Raises InvalidOption, InvalidName."""
+    """Reads up to `limit` tasks, state by state.
+
+    Raises InvalidOption, InvalidInput (invalid-name).
+    """
     whole("limit", limit)
     queue, name = arguments.wanted("queue", queue), arguments.wanted("task", name)
     found: list[Task] = []

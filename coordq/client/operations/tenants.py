@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coordq.client.operations.operation import Operation
-from coordq.errors import TenantNotFound
+from coordq.errors import NotFound
 from coordq.work import tenants
 from coordq.work.tenants import TenantPage, TenantView
 
@@ -25,7 +25,7 @@ def list_tenants(shards: int) -> Operation[list[TenantView]]:
 
 
 def get(shards: int, name: str) -> Operation[TenantView]:
-    """Reads one tenant. Raises TenantNotFound."""
+    """Reads one tenant. Raises NotFound (tenant-not-found)."""
     parts: list[TenantView] = []
     for shard in range(shards):
         part: TenantView | None = yield tenants.get_tenant(shard, name)
@@ -45,15 +45,16 @@ def set_weight(shards: int, name: str, weight: float, *, queue: str) -> Operatio
 def delete_tenant(shards: int, name: str, *, queue: str) -> Operation[None]:
     """Deletes weights and counters of a tenant, or its weight at one queue.
 
-    Raises TenantNotFound.
+    Raises NotFound (tenant-not-found).
     """
     known = False
     for shard in range(shards):
         known |= yield tenants.delete_tenant(shard, name, queue=queue)
     if not known and queue:
-        raise TenantNotFound(
+        raise NotFound(
             f"Tenant {name!r} has no weight of its own at queue {queue!r}. "
             "`coordq queue tenant list` lists them.",
+            code="tenant-not-found",
             tenant=name,
             queue=queue,
         )
@@ -61,9 +62,10 @@ def delete_tenant(shards: int, name: str, *, queue: str) -> Operation[None]:
         raise _unknown(name)
 
 
-def _unknown(name: str) -> TenantNotFound:
-    return TenantNotFound(
+def _unknown(name: str) -> NotFound:
+    return NotFound(
         f"There is no tenant {name!r}: it never had a task or a weight. "
         "`coordq queue tenant list` lists them.",
+        code="tenant-not-found",
         tenant=name,
     )

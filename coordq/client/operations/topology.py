@@ -9,7 +9,7 @@ from coordq.client.consensus import fleet_settings
 from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import agents
 from coordq.client.operations.operation import Operation
-from coordq.errors import InvalidOption, TopologyNotFound
+from coordq.errors import InvalidOption, NotFound
 from coordq.fleet import own_changes
 from coordq.fleet.agents.directory import AgentQuery, Directory
 from coordq.fleet.topology import store
@@ -150,13 +150,15 @@ def history() -> Operation[tuple[TopologyVersion, ...]]:
 def restore(
     fleet_store: FleetStore | None, version: int, *, expected_version: int | None, by: str
 ) -> Operation[TopologyVersion]:
-    """Sets an earlier version again, as a new one. Raises TopologyNotFound."""
+    """Sets an earlier version again, as a new one. Raises NotFound (topology-not-found)."""
     found = yield from history()
     old = next((one for one in found if one.version == version), None)
     if old is None:
         kept = ", ".join(str(one.version) for one in found) or "none yet"
-        raise TopologyNotFound(
-            f"Version {version!r} of the topology is not kept; there are: {kept}.", version=version
+        raise NotFound(
+            f"Version {version!r} of the topology is not kept; there are: {kept}.",
+            code="topology-not-found",
+            version=version,
         )
     _check_arguments(expected_version, by, "")
     why = f"version {version} again"

@@ -14,7 +14,7 @@ from coordq.client.operations.operation import PAGE, Operation, RedisCommand, ch
 from coordq.engine import keys, plan_keys
 from coordq.engine.call import Call
 from coordq.engine.replication import replicated
-from coordq.errors import CoordqError, InvalidOption, PlanNotFound, UnrecognizedData
+from coordq.errors import CoordqError, InvalidOption, NotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.registry import get_agents
 from coordq.ids import is_id, new_id, shard_of
@@ -126,7 +126,11 @@ class ItemRuns:
 
         def read(reply: Any) -> EnqueueResult:
             if reply[0] == b"no-plan":
-                raise PlanNotFound(f"Plan {self.plan!r} was deleted: open it anew.", name=self.plan)
+                raise NotFound(
+                    f"Plan {self.plan!r} was deleted: open it anew.",
+                    code="plan-not-found",
+                    name=self.plan,
+                )
             if reply[0] == b"started":
                 run_id = reply[1].decode(errors="replace")
                 return EnqueueResult(run_id, created=run_id == own_id)

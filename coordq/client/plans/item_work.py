@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.client.operations.operation import Operation
 from coordq.client.plans.item_runs import ItemRuns
-from coordq.errors import InvalidFlow, InvalidOption, InvalidPlanEdit
+from coordq.errors import InvalidFlow, InvalidInput, InvalidOption
 from coordq.work.enqueue import EnqueueResult
 from coordq.work.flow.file.fields import FieldReader
 from coordq.work.flow.file.parser import parse_standalone
@@ -25,7 +25,9 @@ def start_item(
     name = item["id"]
     if flow is None and (item["task"] is None) == (item["flow"] is None):
         has = "neither a task nor a flow" if item["task"] is None else "both a task and a flow"
-        raise InvalidPlanEdit(f"Item {name!r} has {has}: give it one of them.", item=name)
+        raise InvalidInput(
+            f"Item {name!r} has {has}: give it one of them.", code="invalid-plan-edit", item=name
+        )
     if flow is None and item["flow"] is None:
         options = {"estimate": item["estimate"] or 0, **_options_of(item), **given}
         request = runs.task_request(item["task"], item["args"], DEFAULTS.merge(**options))

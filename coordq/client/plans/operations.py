@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from coordq import clock
 from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.engine import keys, plan_keys
-from coordq.errors import PlanNotFound, UnrecognizedData
+from coordq.errors import NotFound, UnrecognizedData
 from coordq.names import check_name
 from coordq.state.plans import calls
 from coordq.state.plans.calls import PlanCursor, PlanInfo
@@ -33,12 +33,12 @@ class StoredPlan:
 
 
 def first_cursor(name: str, shards: int) -> PlanCursor:
-    """Returns the cursor of a replica that knows nothing. Raises InvalidName."""
+    """Returns the cursor of a replica that knows nothing. Raises InvalidInput (invalid-name)."""
     return PlanCursor(name, calls.shard_of_plan(check_name("plan", name), shards))
 
 
 def load(namespace: str, at: PlanCursor) -> Operation[StoredPlan]:
-    """Reads the current generation in pages. Raises PlanNotFound, UnrecognizedData."""
+    """Reads the current generation in pages. Raises NotFound (plan-not-found), UnrecognizedData."""
     at = PlanCursor(at.name, at.shard, at.id)
     snapshot: bytes | None = None
     deltas: list[bytes] = []
@@ -46,8 +46,10 @@ def load(namespace: str, at: PlanCursor) -> Operation[StoredPlan]:
         page = yield calls.exchange(at)
         at = page.cursor
         if page.verdict in ("deleted", "missing"):
-            raise PlanNotFound(
-                f"There is no plan {at.name!r}. `client.plans.open` creates it.", name=at.name
+            raise NotFound(
+                f"There is no plan {at.name!r}. `client.plans.open` creates it.",
+                code="plan-not-found",
+                name=at.name,
             )
         if page.verdict != "read":
             snapshot, deltas = (yield from _read_snapshot(namespace, at)), []

@@ -16,7 +16,7 @@ from typing import Final
 from coordq.client.operations.operation import Operation
 from coordq.client.plans import operations
 from coordq.client.plans.operations import StoredPlan
-from coordq.errors import PlanNotFound
+from coordq.errors import NotFound
 from coordq.ids import new_id
 from coordq.state.plans import calls
 from coordq.state.plans.calls import START, DeltaPage, PlanOptions
@@ -46,7 +46,7 @@ class ReplicaSync:
         return self.replica.unsent > 0
 
     def receive(self) -> Operation[None]:
-        """Merges all that the stream has. Raises PlanNotFound."""
+        """Merges all that the stream has. Raises NotFound (plan-not-found)."""
         while True:
             page = yield calls.exchange(self.cursor)
             yield from self._follow(page)
@@ -117,10 +117,14 @@ class ReplicaSync:
             _log.error(text, self.cursor.name)
         return True
 
-    def deleted_error(self) -> PlanNotFound:
+    def deleted_error(self) -> NotFound:
         """Returns the error for a use after the plan was deleted."""
         name = self.cursor.name
-        return PlanNotFound(f"Plan {name!r} was deleted. Open it again to start anew.", name=name)
+        return NotFound(
+            f"Plan {name!r} was deleted. Open it again to start anew.",
+            code="plan-not-found",
+            name=name,
+        )
 
     def _follow(self, page: DeltaPage) -> Operation[None]:
         if page.verdict == "deleted":

@@ -73,7 +73,7 @@ class Replicator:
         return self._pid != os.getpid()
 
     def check_open(self) -> None:
-        """Raises ClientClosed or PlanNotFound if edits can no longer be sent."""
+        """Raises ClientClosed or NotFound (plan-not-found) if edits can no longer be sent."""
         if self.is_inherited:
             raise _inherited_error(self.name)
         if self.is_closed:

@@ -58,7 +58,8 @@ class AgentsAPI(APIBase):
         The profile has the fields of coordq.Agent: role, capabilities, tasks, persona, interests,
         zone, max_concurrency, weight, stand_ins.
 
-        Raises InvalidAgent, InvalidOption, Conflict, and Refused for an agent that workers host.
+        Raises InvalidInput (invalid-agent), InvalidOption, Conflict, and Refused for an agent that
+        workers host.
         """
         return self._run(
             agents.register(
@@ -92,7 +93,7 @@ class AgentsAPI(APIBase):
         expected_version: the version that the agent must have. Without it the change is merged
         with concurrent ones.
 
-        Raises AgentNotFound, InvalidAgent, Conflict.
+        Raises AgentNotFound, InvalidInput (invalid-agent), Conflict.
         """
         return self._run(
             agents.update(
@@ -141,7 +142,7 @@ class AgentsAPI(APIBase):
         state: online (hosted or external), hosted, external, offline or all.
         limit: how many to return. None: all.
 
-        Raises InvalidOption, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         return self._run(
             agents.find(
@@ -180,7 +181,7 @@ class AgentsAPI(APIBase):
         `client.memory.track_records`. similar_to: a task name to use for that instead, which the
         agents need not have.
 
-        Raises InvalidOption, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         return self._run(
             agent_selection.recommend_agents(

@@ -91,8 +91,8 @@ class BreakersAPI(APIBase):
         concurrency: how many calls this process makes to the subject at once. 0: any number.
         wait_timeout: seconds to wait when there are as many.
 
-        Raises InvalidBreaker, InvalidName. Entering the block raises BulkheadFull, and BreakerOpen
-        with `retry_after`.
+        Raises InvalidInput (invalid-breaker, invalid-name). Entering the block raises BulkheadFull,
+        and BreakerOpen with `retry_after`.
         """
         return Guard(self, GuardOptions(subject, ignore, concurrency, wait_timeout))
 
@@ -140,7 +140,7 @@ class BreakersAPI(APIBase):
         return self._run(breakers.list_breakers())
 
     def get(self, subject: str) -> BreakerView:
-        """Returns one breaker as it is now. Raises BreakerNotFound."""
+        """Returns one breaker as it is now. Raises NotFound (breaker-not-found)."""
         return self._run(breakers.get(subject))
 
     def states(self, *subjects: str) -> dict[str, str]:
@@ -156,7 +156,7 @@ class BreakersAPI(APIBase):
         It opens when, within `window` (60 s) and after at least `min_calls` (5), `failures` (5)
         calls and the share `failure_rate` (0.5) have failed, or the share `slow_rate` (0.8) took
         longer than `slow` seconds (0: none is slow). After `recovery` (30 s) it tries `probes` (3)
-        calls. Raises InvalidBreaker, InvalidName.
+        calls. Raises InvalidInput (invalid-breaker, invalid-name).
         """
         return self._run(breakers.set_thresholds(subject, thresholds))
 
@@ -175,7 +175,7 @@ class BreakersAPI(APIBase):
     def reset(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker and clears its counters; then it follows its calls again.
 
-        Raises BreakerNotFound.
+        Raises NotFound (breaker-not-found).
         """
         return self._run(breakers.force(subject, "reset", by=by, reason=reason))
 

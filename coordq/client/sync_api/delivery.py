@@ -95,7 +95,7 @@ class Delivery:
     def reply(self, body: Any, *, more: bool = False, sender: str = "") -> None:
         """Answers a question and acknowledges it. more: this is a part, and others follow.
 
-        Raises InvalidMessage when the message is no question.
+        Raises InvalidInput (invalid-message) when the message is no question.
         """
         self._reply(body, "part" if more else "last", sender)
         if not more:

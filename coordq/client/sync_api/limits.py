@@ -32,12 +32,12 @@ class LimitsAPI(APIBase):
             "cancel-newest" or "skip" (cancel the new task).
         budget: units in a period, such as "50000/day"; see `cost=` and `ctx.spend`.
 
-        Raises InvalidLimit, InvalidName, RedisUnreachable.
+        Raises InvalidInput (invalid-limit, invalid-name), RedisUnreachable.
         """
         return self._run(limits.set_limit(self._shards, make_limit(name, **options)))
 
     def get(self, name: str, /) -> LimitView:
-        """Returns a limit, or one key of it, as it is now. Raises LimitNotFound."""
+        """Returns a limit, or one key of it, as it is now. Raises NotFound (limit-not-found)."""
         return self._run(limits.get(self._shards, name))
 
     def list(self) -> builtins.list[LimitView]:
@@ -45,14 +45,14 @@ class LimitsAPI(APIBase):
         return self._run(limits.list_limits(self._shards))
 
     def delete(self, name: str, /) -> None:
-        """Deletes a limit. Tasks that waited for it start. Raises LimitNotFound."""
+        """Deletes a limit. Tasks that waited for it start. Raises NotFound (limit-not-found)."""
         self._run(limits.delete_limit(self._shards, name))
 
     def pause(self, name: str, /, duration: float | timedelta | None = None) -> None:
         """Starts no task that counts against a limit, for seconds or until `resume`.
 
         The limit need not exist. Running tasks go on. A longer pause is not shortened.
-        Raises InvalidLimit.
+        Raises InvalidInput (invalid-limit).
         """
         self._run(limits.pause(self._shards, name, duration))
 

@@ -18,7 +18,7 @@ class QueuesAPI(APIBase):
         return [*(self._run(queues.read_stats(self._shards))).queues]
 
     def get(self, name: str) -> Queue:
-        """Returns one queue: its settings and counters. Raises QueueNotFound."""
+        """Returns one queue: its settings and counters. Raises NotFound (queue-not-found)."""
         return self._run(queues.get_queue(self._shards, name))
 
     def pause(self, name: str) -> Queue:
@@ -47,7 +47,7 @@ class QueuesAPI(APIBase):
         strict_priority: urgent tasks always go first; else less urgent ones age and get their turn.
         fair: tenants take turns; else tasks start in the order of their age.
 
-        Raises InvalidOption, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         return self._run(
             queues.set_queue_options(

@@ -47,7 +47,8 @@ class RoutingAPI(APIBase):
         fallback: where texts go that are similar to nothing.
         cache: a coordq.RouteCacheOptions.
 
-        Raises InvalidRoutes, InvalidName, InvalidSetting, InvalidEmbedding.
+        Raises InvalidInput (invalid-routes, invalid-name), InvalidSetting, CoordqError
+        (invalid-embedding).
         """
         router = self.context.router
         run_in_thread(lambda: router.configure(**options))
@@ -60,7 +61,8 @@ class RoutingAPI(APIBase):
         among: considers only these, such as agents that `client.agents.find` returned.
         fresh: does not use the cache. With either argument nothing is cached.
 
-        Raises InvalidArguments, PayloadTooLarge, InvalidOption, InvalidEmbedding, RedisUnreachable.
+        Raises InvalidArguments, PayloadTooLarge, InvalidOption, CoordqError (invalid-embedding),
+        RedisUnreachable.
         """
         self.context.router.check(text)
         self._refresh()
@@ -96,7 +98,7 @@ class RoutingAPI(APIBase):
         The conditions are those of `client.agents.find`. It never picks an agent whose breaker,
         `agent:<name>`, is open.
 
-        Raises InvalidOption, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         from coordq.fleet.balance.factory import make_balancer
 

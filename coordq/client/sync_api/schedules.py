@@ -56,7 +56,8 @@ class SchedulesAPI(APIBase):
             keeps. Default: only one of the same task.
         Other options are those of coordq.TaskOptions, for each task.
 
-        Raises InvalidSchedule and other InvalidInput, Conflict, RedisFull, RedisUnreachable.
+        Raises InvalidInput (invalid-schedule) and other InvalidInput, Conflict, RedisFull,
+        RedisUnreachable.
         """
         schedule = build_schedule(name, task, args, options)
         view = self._run(schedules.add(self._shards, schedule, paused=paused, may_replace=replace))
@@ -69,11 +70,14 @@ class SchedulesAPI(APIBase):
         return self._run(schedules.list_schedules(self._shards))
 
     def get(self, name: str) -> ScheduleView:
-        """Returns a schedule and its last runs. Raises ScheduleNotFound, UnrecognizedData."""
+        """Returns a schedule and its last runs.
+
+        Raises NotFound (schedule-not-found), UnrecognizedData.
+        """
         return self._run(schedules.get(self._shards, name))
 
     def pause(self, name: str) -> ScheduleView:
-        """Enqueues nothing until the schedule is resumed. Raises ScheduleNotFound."""
+        """Enqueues nothing until the schedule is resumed. Raises NotFound (schedule-not-found)."""
         return self._run(schedules.pause(self._shards, name, paused=True))
 
     def resume(self, name: str) -> ScheduleView:
@@ -83,13 +87,16 @@ class SchedulesAPI(APIBase):
     def trigger(self, name: str) -> TaskHandle[Any]:
         """Enqueues the task now, also of a paused schedule.
 
-        Raises ScheduleNotFound, QueueFull, ReadOnly.
+        Raises NotFound (schedule-not-found), QueueFull, ReadOnly.
         """
         enqueued = self._run(schedules.trigger(self._namespace, self._shards, name))
         return TaskHandle(self._tasks, enqueued)
 
     def delete(self, name: str) -> None:
-        """Deletes a schedule. Tasks that it has enqueued stay. Raises ScheduleNotFound."""
+        """Deletes a schedule. Tasks that it has enqueued stay.
+
+        Raises NotFound (schedule-not-found).
+        """
         self._run(schedules.delete_schedule(self._shards, name))
 
     def next_runs(self, name: str, limit: int = 5) -> builtins.list[datetime]:

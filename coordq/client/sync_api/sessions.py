@@ -56,8 +56,8 @@ class Session(APIBase):
         envelope: fields of a message, such as correlation_id, causation_id and schema.
 
         A handler that runs again adds no turns as long as it says the same again. Raises
-        SessionNotFound, SessionClosed, NotParticipant, NotYourTurn, SessionFull, Conflict,
-        InvalidMessage, PayloadTooLarge.
+        NotFound (session-not-found), Refused (session-closed, not-participant, not-your-turn,
+        session-full), Conflict, InvalidInput (invalid-message), PayloadTooLarge.
         """
         return self._run(
             sessions.say(
@@ -72,8 +72,8 @@ class Session(APIBase):
 
         on_part: is called with each part of an answer that is sent in parts.
 
-        Raises WaitTimeout, AskFailed, QuestionCycle in a listener for which `to` waits itself,
-        AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
+        Raises WaitTimeout, AskFailed, AskFailed (question-cycle) in a listener for which `to` waits
+        itself, AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
         """
         limit_s = sessions.positive_seconds("timeout", timeout)
         return self._run(
@@ -81,7 +81,10 @@ class Session(APIBase):
         )
 
     def reply(self, turn: Turn, body: Any, /) -> SentTurn:
-        """Answers a question of this session. Raises InvalidMessage if another agent was asked."""
+        """Answers a question of this session.
+
+        Raises InvalidInput (invalid-message) if another agent was asked.
+        """
         return self._engine.run(sessions.answer(self._speaker, turn, body))
 
     # -- negotiate -----------------------------------------------------------------------------
@@ -109,23 +112,23 @@ class Session(APIBase):
 
         history: receives all earlier turns, too.
 
-        Raises SessionNotFound, SessionClosed, SessionFull, InvalidName, and InvalidOption when
-        this object has no agent.
+        Raises NotFound (session-not-found), Refused (session-closed, session-full), InvalidInput
+        (invalid-name), and InvalidOption when this object has no agent.
         """
         return self._run(sessions.join(self._shards, self._speaker, role, history=history))
 
     def invite(self, name: str, /, *, role: str = "") -> int:
         """Invites an agent with a message of kind `invite`. Returns the number of the last turn.
 
-        Raises AgentNotFound, SessionNotFound, SessionClosed, SessionFull.
+        Raises AgentNotFound, NotFound (session-not-found), Refused (session-closed, session-full).
         """
         return self._run(sessions.invite(self._shards, self._speaker, name, role))
 
     def leave(self) -> int:
         """Leaves the session. Returns the number of the last turn.
 
-        The session closes with its last participant. Raises SessionNotFound, NotParticipant,
-        InvalidOption.
+        The session closes with its last participant. Raises NotFound (session-not-found), Refused
+        (not-participant), InvalidOption.
         """
         return self._run(sessions.leave(self._speaker))
 
@@ -136,18 +139,18 @@ class Session(APIBase):
     # -- read ----------------------------------------------------------------------------------
 
     def get(self) -> SessionView:
-        """Returns the session as it is now. Raises SessionNotFound."""
+        """Returns the session as it is now. Raises NotFound (session-not-found)."""
         view, _ = self._engine.run(session_calls.get_session(self.id))
         return view
 
     def transcript(self, *, after: int = 0, limit: int | None = None) -> list[Turn]:
-        """Returns the turns after number `after`, in order. Raises SessionNotFound."""
+        """Returns the turns after number `after`, in order. Raises NotFound (session-not-found)."""
         return self._run(sessions.transcript(self.id, after, limit))
 
     def follow(self, *, after: int = 0) -> Iterator[Turn]:
         """Yields the turns after number `after`, and waits for new ones until it is closed.
 
-        Raises SessionNotFound.
+        Raises NotFound (session-not-found).
         """
         whole("after", after)
         return self._follow(after)
@@ -195,7 +198,8 @@ class SessionsAPI(APIBase):
         retention: seconds for which it is kept after it has closed.
         id: from coordq.new_id(). Opening the same id again has no effect.
 
-        Raises AgentNotFound, SessionFull, InvalidName, InvalidOption, InvalidTime, InvalidMessage.
+        Raises AgentNotFound, Refused (session-full), InvalidInput (invalid-name), InvalidOption,
+        InvalidInput (invalid-message).
         """
         rules = sessions.rules(
             order=order,

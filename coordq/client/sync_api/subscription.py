@@ -185,7 +185,7 @@ class Subscription(APIBase):
     def reply(
         self, message: Message, body: Any, number: int, how: str, *, sender: str, nonce: str
     ) -> None:
-        """Sends a reply. Raises InvalidMessage when the message is no question."""
+        """Sends a reply. Raises InvalidInput (invalid-message) when the message is no question."""
         group = self.group.name
         self._engine.run(
             reply_to(message, body, group, number=number, kind=how, sender=sender, nonce=nonce)

@@ -56,7 +56,8 @@ class TaskHandle(Generic[R]):
     def result(self, timeout: float | None = None) -> R:
         """Waits for the result, up to `timeout` seconds. None: without limit.
 
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task CoordqError
+        (blocking-wait).
         """
         return self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
 
@@ -86,7 +87,10 @@ class VerdictHandle(TaskHandle[Any]):
         self._asked = asked
 
     def result(self, timeout: float | None = None) -> Any:
-        """Waits for the Verdict. Raises InvalidCertificate unless it answers the request."""
+        """Waits for the Verdict.
+
+        Raises InvalidInput (invalid-certificate) unless it answers the request.
+        """
         return self._tasks._verdict(self.id, self._asked, timeout)  # noqa: SLF001 - ours
 
 
@@ -119,7 +123,7 @@ class TasksAPI(APIBase):
 
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
         NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`. With a
-        quorum also JudgeNotFound and TooFewJudges.
+        quorum also NotFound (judge-not-found) and Refused (too-few-judges).
         """
         asked = self._check_quorum((name, args), options) if "quorum" in options else None
         if dependencies.OPTION in options:
@@ -230,7 +234,8 @@ class TasksAPI(APIBase):
         """Waits for the result of a task, up to `timeout` seconds. None: without limit.
 
         The result of a task with a quorum is that of `client.verdicts.get`.
-        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task CoordqError
+        (blocking-wait).
         """
         queries.check_task_id(task_id)
         limit = arguments.timeout("timeout", timeout)
@@ -292,7 +297,7 @@ class TasksAPI(APIBase):
         timeout: seconds for the whole stream, checked after each read. None: without limit.
 
         Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
-        BlockingWait.
+        CoordqError (blocking-wait).
         """
         queries.check_task_id(task_id)
         return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
@@ -360,7 +365,8 @@ class TasksAPI(APIBase):
         With `task_id` it claims that task for 10 seconds; go on with `claimed(claim.key)`.
         expected_version: the version that the caller saw; another one is a Conflict.
 
-        Raises InvalidName, InvalidOption, InvalidTime; with `task_id` Conflict, TaskNotFound.
+        Raises InvalidInput (invalid-name), InvalidOption, InvalidOption (invalid-time); with
+        `task_id` Conflict, TaskNotFound.
         """
         if isinstance(task_id, EllipsisType):
             from coordq.client.claims.claim_next import claim_next, make_claimant

@@ -18,20 +18,21 @@ class TenantsAPI(APIBase):
         return self._run(tenants.list_tenants(self._shards))
 
     def get(self, name: str) -> TenantView:
-        """Returns one tenant. Raises TenantNotFound, InvalidName."""
+        """Returns one tenant. Raises NotFound (tenant-not-found), InvalidInput (invalid-name)."""
         return self._run(tenants.get(self._shards, name))
 
     def set_weight(self, name: str, weight: float, *, queue: str = "") -> TenantView:
         """Sets the share of a tenant relative to others: 0.001 to 1000. Default: 1.
 
         queue: sets it for this queue only. The tenant need not have had a task yet.
-        Raises InvalidLimit, InvalidName.
+        Raises InvalidInput (invalid-limit, invalid-name).
         """
         return self._run(tenants.set_weight(self._shards, name, weight, queue=queue))
 
     def delete(self, name: str, *, queue: str = "") -> None:
-        """Deletes the weights and counters of a tenant. Its tasks stay. Raises TenantNotFound.
+        """Deletes the weights and counters of a tenant. Its tasks stay.
 
         queue: deletes only the weight for this queue, where the general one counts again.
+        Raises NotFound (tenant-not-found).
         """
         self._run(tenants.delete_tenant(self._shards, name, queue=queue))

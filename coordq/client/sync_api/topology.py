@@ -51,8 +51,9 @@ class TopologyAPI(APIBase):
         `links`, `one_way`, `acyclic` and `reports` of a graph; for all kinds `degree_max`,
         `non_members`, `in_flight` and `adapt`. See coordq.Topology.
 
-        Raises InvalidTopology, which names the agents concerned, InvalidName, Conflict; with a
-        consensus store NoMajority and WrongConsensusStore, without one NotReplicated.
+        Raises InvalidInput (invalid-topology), which names the agents concerned, InvalidInput
+        (invalid-name), Conflict; with a consensus store NoMajority and WrongConsensusStore, without
+        one NotReplicated.
         """
         return self._run(
             topology.put(
@@ -88,7 +89,10 @@ class TopologyAPI(APIBase):
     def restore(
         self, version: int, *, expected_version: int | None = None, by: str = "operator"
     ) -> TopologyVersion:
-        """Sets an earlier version again, as a new one. Raises TopologyNotFound, Conflict."""
+        """Sets an earlier version again, as a new one.
+
+        Raises NotFound (topology-not-found), Conflict.
+        """
         return self._run(
             topology.restore(self._store, version, expected_version=expected_version, by=by)
         )

@@ -12,7 +12,7 @@ from coordq.work.queue import WorkerView
 
 
 class WorkersAPI(APIBase):
-    """The live workers of a namespace. Commands raise WorkerNotFound for any other name."""
+    """The live workers of a namespace. Commands raise NotFound for any other name."""
 
     def list(self) -> builtins.list[WorkerView]:
         """Returns all live workers."""

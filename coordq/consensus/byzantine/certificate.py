@@ -15,7 +15,7 @@ from coordq.consensus.byzantine.encoding import (
 )
 from coordq.consensus.byzantine.judge_list import JudgeList
 from coordq.consensus.byzantine.messages import SignedVote, VoteMessage, digest_of
-from coordq.errors import InvalidCertificate, InvalidJudgeList, InvalidSetting
+from coordq.errors import InvalidInput, InvalidSetting, is_error
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Certificate:
         return tuple(name for at, name in enumerate(self.decision.judges) if at in positions)
 
     def verify(self, judge_list: JudgeList) -> None:
-        """Checks it offline. Raises InvalidCertificate.
+        """Checks it offline. Raises InvalidInput (invalid-certificate).
 
         judge_list: a list that you trust, of the version of the decision or a later one. With a
             later one, at most f signers may have left or been excluded: their keys prove nothing.
@@ -51,8 +51,12 @@ class Certificate:
             if decision.judge_list is not judge_list:
                 decision.judge_list.check_signature(judge_list.operator_public_key)
             judge_list.check_follows(decision.judge_list)
-        except InvalidJudgeList as error:
-            raise InvalidCertificate(f"The certificate is for another list. {error}") from error
+        except InvalidInput as error:
+            if not is_error(error, "invalid-judge-list"):
+                raise
+            raise InvalidInput(
+                f"The certificate is for another list. {error}", code="invalid-certificate"
+            ) from error
         keys = {judge.public_key for judge in judge_list.active}
         gone = {judge.name for judge in decision.judge_infos if judge.public_key not in keys}
         if not self.votes or not decision.is_quorum(
@@ -68,7 +72,9 @@ class Certificate:
             )
         else:
             return
-        raise InvalidCertificate(f"The certificate is invalid: {problem}. Do not act on it.")
+        raise InvalidInput(
+            f"The certificate is invalid: {problem}. Do not act on it.", code="invalid-certificate"
+        )
 
     def to_message(self) -> bytes:
         """Returns the message from which a judge that lags learns the verdict."""
@@ -87,9 +93,10 @@ class Certificate:
 
     @classmethod
     def decode(cls, data: bytes, known: JudgeList | None = None) -> Certificate:
-        """Reads what `encode` wrote, without verifying it. Raises InvalidCertificate.
+        """Reads what `encode` wrote, without verifying it.
 
         known: a list that is not decoded and checked again if it is that of the certificate.
+        Raises InvalidInput (invalid-certificate).
         """
         try:
             fields = exact_fields(read_document(data), judge_list=dict, decision=dict, message=str)
@@ -100,11 +107,13 @@ class Certificate:
         except InvalidSetting:
             raise
         except ValueError as error:
-            raise InvalidCertificate(
-                f"The certificate cannot be read: {str(error).rstrip('.')}. Do not act on it."
+            raise InvalidInput(
+                f"The certificate cannot be read: {str(error).rstrip('.')}. Do not act on it.",
+                code="invalid-certificate",
             ) from error
         if message.decision_id != decision.id:
-            raise InvalidCertificate(
-                "The certificate has the votes of another decision. Do not act on it."
+            raise InvalidInput(
+                "The certificate has the votes of another decision. Do not act on it.",
+                code="invalid-certificate",
             )
         return cls(decision, message.value, (message.vote, *message.proof))

@@ -19,7 +19,7 @@ from coordq.consensus.byzantine.encoding import (
 from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
 from coordq.consensus.byzantine.messages import JUDGES_MAX, Phase, SignedVote, vote_context
 from coordq.consensus.diversity import diversity_warnings
-from coordq.errors import InvalidDecision, PayloadTooLarge
+from coordq.errors import InvalidInput, PayloadTooLarge
 from coordq.names import check_name
 from coordq.number_validation import whole
 
@@ -64,7 +64,9 @@ class Decision:
             problem = "needs judges that are admitted and not excluded, each once"
         else:
             return
-        raise InvalidDecision(f"A verdict on {self.task!r} {problem}.", list_version=None)
+        raise InvalidInput(
+            f"A verdict on {self.task!r} {problem}.", code="invalid-decision", list_version=None
+        )
 
     @cached_property
     def id(self) -> str:
@@ -141,7 +143,10 @@ class Decision:
 
     @classmethod
     def decode(cls, data: bytes, judge_list: JudgeList) -> Decision:
-        """Reads a request. Raises InvalidDecision, with `list_version` if it wants another list."""
+        """Reads a request.
+
+        Raises InvalidInput (invalid-decision), with `list_version` if it wants another list.
+        """
         texts = dict.fromkeys(("list_digest", "request_id", "task", "arguments", "mode"), str)
         numbers = dict.fromkeys(("list_version", "view_timeout_ms", "expires_at_ms"), int)
         try:
@@ -152,12 +157,14 @@ class Decision:
                 fields["judges"] = tuple(fields["judges"])
                 return cls(judge_list, **fields)
         except ValueError as error:
-            raise InvalidDecision(
+            raise InvalidInput(
                 f"The request for a verdict is invalid: {str(error).rstrip('.'):.300}.",
+                code="invalid-decision",
                 list_version=None,
             ) from error
-        raise InvalidDecision(
+        raise InvalidInput(
             f"The request is for another list of judges (version {version}) than this one "
             f"(version {judge_list.version}). Give requester and judges the latest list.",
+            code="invalid-decision",
             list_version=version,
         )

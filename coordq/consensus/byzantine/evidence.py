@@ -13,7 +13,7 @@ from coordq.consensus.byzantine.encoding import (
     to_base64,
 )
 from coordq.consensus.byzantine.messages import SignedVote, vote_context
-from coordq.errors import InvalidEvidence
+from coordq.errors import InvalidInput
 
 
 class JudgeKeysProtocol(Protocol):
@@ -39,7 +39,10 @@ class Evidence:
     second: SignedVote
 
     def verify(self, judge_list: JudgeKeysProtocol) -> None:
-        """Checks it offline against a list that you trust. Raises InvalidEvidence."""
+        """Checks it offline against a list that you trust.
+
+        Raises InvalidInput (invalid-evidence).
+        """
         key = judge_list.public_key_of(self.judge)
         context = vote_context(
             judge_list.namespace, judge_list.group, self.list_version, self.decision_id
@@ -52,8 +55,9 @@ class Evidence:
             problem = f"that judge did not sign both votes in the group {judge_list.group!r}"
         else:
             return
-        raise InvalidEvidence(
-            f"The evidence against {self.judge!r:.110} proves nothing: {problem}. Do not act on it."
+        raise InvalidInput(
+            f"The evidence against {self.judge!r:.110} proves nothing: {problem}. Do not act on it.",
+            code="invalid-evidence",
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -71,7 +75,10 @@ class Evidence:
 
     @classmethod
     def decode(cls, data: bytes) -> Evidence:
-        """Reads what `encode` wrote, without verifying it. Raises InvalidEvidence."""
+        """Reads what `encode` wrote, without verifying it.
+
+        Raises InvalidInput (invalid-evidence).
+        """
         try:
             document = read_document(data)
             fields = exact_fields(
@@ -80,7 +87,8 @@ class Evidence:
             for name in ("first", "second"):
                 fields[name] = SignedVote.decode(from_base64(fields[name]))
         except ValueError as error:
-            raise InvalidEvidence(
-                f"The evidence cannot be read: {error}. Give what `Evidence.encode` wrote."
+            raise InvalidInput(
+                f"The evidence cannot be read: {error}. Give what `Evidence.encode` wrote.",
+                code="invalid-evidence",
             ) from error
         return cls(**fields)

@@ -13,16 +13,7 @@ from coordq.consensus.byzantine.evidence import Evidence
 from coordq.consensus.byzantine.messages import JUDGES_MAX
 from coordq.consensus.byzantine.proof_of_work import WORK_BITS_MAX, find_proof, is_proof
 from coordq.consensus.byzantine.signing_key import SigningKey, check_public_key, is_signed_by
-from coordq.errors import (
-    InvalidEvidence,
-    InvalidJudgeList,
-    InvalidOption,
-    InvalidSetting,
-    InvalidSigningKey,
-    JudgeNotFound,
-    TooFewJudges,
-    is_error,
-)
+from coordq.errors import InvalidInput, InvalidOption, InvalidSetting, NotFound, Refused, is_error
 from coordq.json_fields import JSONFields
 from coordq.names import check_name
 from coordq.number_validation import whole
@@ -83,15 +74,19 @@ class JudgeList(JSONFields):
         whole("work_bits", self.work_bits, 0, WORK_BITS_MAX)
         check_public_key(self.operator_public_key, of="the operator")
         if len(self.judges) > LISTED_MAX:
-            raise InvalidJudgeList(f"A list has at most {LISTED_MAX} judges. Remove one first.")
+            raise InvalidInput(
+                f"A list has at most {LISTED_MAX} judges. Remove one first.",
+                code="invalid-judge-list",
+            )
         seen = {("public_key", self.operator_public_key): "the operator"}
         for judge in self.judges:
             for field in ("name", "public_key", "owner"):
                 entry = field, getattr(judge, field).casefold()
                 if entry in seen:
-                    raise InvalidJudgeList(
+                    raise InvalidInput(
                         f"The judge {judge.name!r} has the same {field.replace('_', ' ')} as "
-                        f"{seen[entry]}. Give each judge its own name, key and owner."
+                        f"{seen[entry]}. Give each judge its own name, key and owner.",
+                        code="invalid-judge-list",
                     )
                 seen[entry] = f"the judge {judge.name!r}"
 
@@ -138,8 +133,8 @@ class JudgeList(JSONFields):
     ) -> JudgeList:
         """Returns the list with this judge; the same list if it is there already.
 
-        Raises InvalidJudgeList for a name, key or owner that is taken, and InvalidOption if the
-        list wants a proof of work and this is none.
+        Raises InvalidInput (invalid-judge-list) for a name, key or owner that is taken, and
+        InvalidOption if the list wants a proof of work and this is none.
         """
         known = self.get(judge.name)
         if known and known == replace(judge, since_version=known.since_version):
@@ -160,23 +155,25 @@ class JudgeList(JSONFields):
     def exclude(self, evidence: Evidence, operator: SigningKey) -> JudgeList:
         """Returns the list with the accused judge excluded; the same list if it is already.
 
-        Raises InvalidEvidence, also if it is older than the judge's admission, and TooFewJudges.
+        Raises InvalidInput (invalid-evidence), also if it is older than the judge's admission, and
+        Refused (too-few-judges).
         """
         evidence.verify(self)
         judge = self._require(evidence.judge)
         if judge.excluded:
             return self
         if not judge.since_version <= evidence.list_version <= self.version:
-            raise InvalidEvidence(
+            raise InvalidInput(
                 f"The evidence against {judge.name!r} is from version {evidence.list_version} of "
                 f"the list. Only evidence since its last admission counts: versions "
-                f"{judge.since_version} to {self.version}."
+                f"{judge.since_version} to {self.version}.",
+                code="invalid-evidence",
             )
         self._check_enough_without(judge)
         return self._replacing(replace(judge, excluded=True), operator)
 
     def readmit(self, name: str, operator: SigningKey) -> JudgeList:
-        """Returns the list with an exclusion reversed. Raises JudgeNotFound."""
+        """Returns the list with an exclusion reversed. Raises NotFound (judge-not-found)."""
         judge = self._require(name)
         if not judge.excluded:
             return self
@@ -184,21 +181,27 @@ class JudgeList(JSONFields):
         return self._replacing(readmitted, operator)
 
     def remove(self, name: str, operator: SigningKey) -> JudgeList:
-        """Returns the list without a judge that leaves. Raises JudgeNotFound and TooFewJudges."""
+        """Returns the list without a judge that leaves.
+
+        Raises NotFound (judge-not-found) and Refused (too-few-judges).
+        """
         judge = self._require(name)
         if not judge.excluded and len(self.active) > 3 * self.faults:  # else it is still being made
             self._check_enough_without(judge)
         return self._next([other for other in self.judges if other is not judge], operator)
 
     def replace_key(self, name: str, public_key: str, operator: SigningKey) -> JudgeList:
-        """Returns the list with a judge's new key; an exclusion stays. Raises JudgeNotFound."""
+        """Returns the list with a judge's new key; an exclusion stays.
+
+        Raises NotFound (judge-not-found).
+        """
         judge = self._require(name)
         if judge.public_key == public_key:
             return self
         return self._replacing(replace(judge, public_key=public_key), operator)
 
     def check_follows(self, known: JudgeList) -> None:
-        """Raises InvalidJudgeList unless this is the list `known`, or a later version of it."""
+        """Raises InvalidInput unless this is the list `known`, or a later version of it."""
         if (self.namespace, self.group) != (known.namespace, known.group):
             problem = f"is not that of the group {known.group!r} in {known.namespace!r}"
         elif self.operator_public_key != known.operator_public_key:
@@ -209,13 +212,14 @@ class JudgeList(JSONFields):
             problem = "differs from another list with that version"
         else:
             return
-        raise InvalidJudgeList(
+        raise InvalidInput(
             f"Version {self.version} of the list of judges {problem}. "
-            "Get the latest list from its operator."
+            "Get the latest list from its operator.",
+            code="invalid-judge-list",
         )
 
     def check_signature(self, operator_public_key: str | None = None) -> None:
-        """Raises InvalidJudgeList unless it is signed by this key; None: by the key it names."""
+        """Raises InvalidInput unless it is signed by this key; None: by the key it names."""
         if operator_public_key not in (None, self.operator_public_key):
             problem = f"is signed by another operator, {self.operator_public_key}"
         elif not is_signed_by(
@@ -224,7 +228,10 @@ class JudgeList(JSONFields):
             problem = "was changed after it was signed"
         else:
             return
-        raise InvalidJudgeList(f"The list of judges {problem}. Get it again from your operator.")
+        raise InvalidInput(
+            f"The list of judges {problem}. Get it again from your operator.",
+            code="invalid-judge-list",
+        )
 
     def encode(self) -> bytes:
         """Returns it as JSON, for a file or a register."""
@@ -232,7 +239,7 @@ class JudgeList(JSONFields):
 
     @classmethod
     def decode(cls, data: bytes, operator_public_key: str | None = None) -> JudgeList:
-        """Reads a list and checks its signature. Raises InvalidJudgeList.
+        """Reads a list and checks its signature. Raises InvalidInput (invalid-judge-list).
 
         operator_public_key: must have signed the list. Without it you trust the source of
             `data`, because anybody can sign a list with a key of their own.
@@ -245,9 +252,10 @@ class JudgeList(JSONFields):
         except ValueError as error:
             if is_error(error, "invalid-judge-list", InvalidSetting):
                 raise
-            raise InvalidJudgeList(
+            raise InvalidInput(
                 f"The list of judges cannot be read: {str(error).rstrip('.')}. "
-                "Get it again from your operator."
+                "Get it again from your operator.",
+                code="invalid-judge-list",
             ) from error
         return judge_list
 
@@ -264,8 +272,9 @@ class JudgeList(JSONFields):
     def _require(self, name: str) -> JudgeInfo:
         judge = self.get(name)
         if judge is None:
-            raise JudgeNotFound(
+            raise NotFound(
                 f"The group {self.group!r} has no judge {name!r:.110}. See `coordq judges list`.",
+                code="judge-not-found",
                 name=name,
             )
         return judge
@@ -273,9 +282,10 @@ class JudgeList(JSONFields):
     def _check_enough_without(self, judge: JudgeInfo) -> None:
         left, needed = len(self.active) - 1, 3 * self.faults + 1
         if left < needed:
-            raise TooFewJudges(
+            raise Refused(
                 f"Without {judge.name!r} the group {self.group!r} would have {left} judges, and "
-                f"it needs {needed}. Admit another judge first."
+                f"it needs {needed}. Admit another judge first.",
+                code="too-few-judges",
             )
 
     def _replacing(self, judge: JudgeInfo, operator: SigningKey) -> JudgeList:
@@ -283,11 +293,12 @@ class JudgeList(JSONFields):
         return self._next(judges, operator)
 
     def check_operator(self, operator: SigningKey) -> None:
-        """Raises InvalidSigningKey unless this key may change the list."""
+        """Raises InvalidInput (invalid-signing-key) unless this key may change the list."""
         if operator.public_key != self.operator_public_key:
-            raise InvalidSigningKey(
+            raise InvalidInput(
                 f"Only the operator {self.operator_public_key} changes this list. Give the key "
-                "that created it."
+                "that created it.",
+                code="invalid-signing-key",
             )
 
     def _next(self, judges: list[JudgeInfo], operator: SigningKey) -> JudgeList:

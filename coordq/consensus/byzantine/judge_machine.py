@@ -22,7 +22,7 @@ from coordq.consensus.byzantine.messages import (
 )
 from coordq.consensus.byzantine.signing_key import SigningKey
 from coordq.consensus.byzantine.vote_tally import VoteTally
-from coordq.errors import InvalidSigningKey, UnrecognizedData
+from coordq.errors import InvalidInput, UnrecognizedData
 
 _RESEND_MS_MIN: Final = 100
 _RESEND_MS_FIRST_MAX: Final = 1000
@@ -49,15 +49,17 @@ class JudgeMachine:
 
     journal: all that `JudgeActions.persist` named for this decision before a restart, in order.
 
-    Raises InvalidSigningKey if the key is not one of the decision's, and UnrecognizedData for a
-    damaged journal: a judge that does not know what it signed must stay silent.
+    Raises InvalidInput (invalid-signing-key) if the key is not one of the decision's, and
+    UnrecognizedData for a damaged journal: a judge that does not know what it signed must stay
+    silent.
     """
 
     def __init__(self, decision: Decision, key: SigningKey, journal: Iterable[bytes] = ()) -> None:
         keys = [judge.public_key for judge in decision.judge_infos]
         if key.public_key not in keys:
-            raise InvalidSigningKey(
-                f"No judge of this decision has the public key {key.public_key}."
+            raise InvalidInput(
+                f"No judge of this decision has the public key {key.public_key}.",
+                code="invalid-signing-key",
             )
         self.decision = decision
         self.tally = VoteTally(decision)

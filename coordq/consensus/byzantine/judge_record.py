@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 
 from coordq.confidence_interval import wilson_interval
 from coordq.consensus.byzantine.judge_list import FAULTS_MAX, JudgeList
-from coordq.errors import TooFewJudges
+from coordq.errors import Refused
 from coordq.json_fields import JSONFields
 from coordq.number_validation import whole
 
@@ -67,15 +67,17 @@ def choose_judges(
     `request_id`. One request in 16 chooses without the records, so that a judge can improve its
     record. Failed proposals only move a judge back in the order, and dissent is ignored.
 
-    faults: at least that of the list, which is the default. Raises InvalidOption and TooFewJudges.
+    faults: at least that of the list, which is the default. Raises InvalidOption and Refused
+    (too-few-judges).
     """
     faults = judge_list.faults if faults is None else faults
     needed = 3 * whole("faults", faults, judge_list.faults, FAULTS_MAX) + 1
     known = {judge.name: records.get(judge.name, JudgeRecord()) for judge in judge_list.active}
     if len(known) < needed:
-        raise TooFewJudges(
+        raise Refused(
             f"The group {judge_list.group!r} has {len(known)} judges, and faults={faults} needs "
-            f"{needed}. Admit more with `coordq judges admit`."
+            f"{needed}. Admit more with `coordq judges admit`.",
+            code="too-few-judges",
         )
     names = sorted(known, key=lambda name: sha256(f"{request_id} {name}".encode()).digest())
     if sha256(request_id.encode()).digest()[0] % _RETRY_ONE_IN:

@@ -6,7 +6,7 @@ import re
 from functools import cache, lru_cache
 from typing import Any, Final
 
-from coordq.errors import InvalidSetting, InvalidSigningKey
+from coordq.errors import InvalidInput, InvalidSetting
 
 SEED_BYTES: Final = 32
 SIGNATURE_BYTES: Final = 64
@@ -31,8 +31,9 @@ class SigningKey:
 
     def __init__(self, seed: bytes) -> None:
         if not isinstance(seed, bytes) or len(seed) != SEED_BYTES:
-            raise InvalidSigningKey(
-                f"A key needs {SEED_BYTES} bytes. Make one with `coordq judges key`."
+            raise InvalidInput(
+                f"A key needs {SEED_BYTES} bytes. Make one with `coordq judges key`.",
+                code="invalid-signing-key",
             )
         public, self._secret = _nacl().bindings.crypto_sign_seed_keypair(seed)
         self.public_key: str = public.hex()
@@ -59,15 +60,16 @@ def is_signed_by(public_key: str, data: bytes, signature: bytes) -> bool:
 
 
 def check_public_key(public_key: object, *, of: str) -> None:
-    """Raises InvalidSigningKey for a malformed or weak key, unquoted: it may be a private one."""
+    """Raises InvalidInput for a malformed or weak key, unquoted: it may be a private one."""
     if not (
         isinstance(public_key, str)
         and re.fullmatch(r"[0-9a-f]{64}", public_key)
         and _is_valid_point(public_key)
     ):
-        raise InvalidSigningKey(
+        raise InvalidInput(
             f"The public key of {of} is not an Ed25519 key. "
-            "Give the 64 hexadecimal digits that `coordq judges key` prints."
+            "Give the 64 hexadecimal digits that `coordq judges key` prints.",
+            code="invalid-signing-key",
         )
 
 

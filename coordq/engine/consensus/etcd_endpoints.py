@@ -19,7 +19,7 @@ from coordq.engine.consensus.etcd_http import (
     EtcdRequestFailed,
 )
 from coordq.engine.consensus.store_url import StoreURL, parse_address
-from coordq.errors import InvalidURL, NoMajority, StoreAccessDenied, UnsafeServer
+from coordq.errors import NoMajority, StoreAccessDenied, UnsafeServer, suppress_errors
 
 T = TypeVar("T")
 REQUEST_TIMEOUT_MIN_S: Final = 0.2
@@ -276,6 +276,6 @@ class EtcdEndpoints:
         """Returns the client addresses of a member, the best first; none if it never started."""
         found = [address for address, known in self.member_ids.items() if known == member["ID"]]
         for url in member.get("clientURLs", []):
-            with suppress(InvalidURL):  # such as a Unix socket
+            with suppress_errors("invalid-url"):  # such as a Unix socket
                 found.append(parse_address(url.partition("://")[2]))
         return sorted(found, key=lambda address: address not in self.url.addresses)

@@ -18,8 +18,8 @@ from coordq.engine.consensus.etcd_endpoints import NO_ANSWER, OTHER_CLUSTER, Etc
 from coordq.engine.consensus.etcd_http import EtcdJSON, EtcdRequestFailed
 from coordq.engine.consensus.store_url import parse_address
 from coordq.errors import (
+    InvalidInput,
     InvalidOption,
-    InvalidURL,
     NoMajority,
     NotFound,
     OutcomeUnknown,
@@ -276,7 +276,10 @@ def _parse_new_member(text: str, scheme: str) -> tuple[str, str]:
         peer_url = f"{scheme}://{_shift_port(address, 1)}"
     match = re.fullmatch(r"(https?://)(.+:\d+)", peer_url)
     if match is None:
-        raise InvalidURL(f"Write the peer URL of {address} as in {address}=https://HOST:2380.")
+        raise InvalidInput(
+            f"Write the peer URL of {address} as in {address}=https://HOST:2380.",
+            code="invalid-url",
+        )
     return address, match[1] + parse_address(match[2])
 
 

@@ -6,14 +6,19 @@ from importlib.util import find_spec
 
 from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.consensus.store_url import parse_store_url
-from coordq.errors import InvalidURL
+from coordq.errors import InvalidInput
 
 
 def open_store(url: str) -> ConsensusStoreProtocol:
-    """Returns the store at `url`, which connects on first use. Raises InvalidURL."""
+    """Returns the store at `url`, which connects on first use.
+
+    Raises InvalidInput (invalid-url).
+    """
     parsed = parse_store_url(url)
     if find_spec("httpx") is None:
-        raise InvalidURL(f"{parsed} needs the package httpx: pip install 'coordq[etcd]'.")
+        raise InvalidInput(
+            f"{parsed} needs the package httpx: pip install 'coordq[etcd]'.", code="invalid-url"
+        )
     from coordq.engine.consensus.etcd_store import EtcdStore
 
     return EtcdStore(parsed)

@@ -26,7 +26,7 @@ from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Argument, Call
 from coordq.engine.redis_url import RedisURL
-from coordq.errors import CoordqError, NoConsensusStore, NoMajority, RedisFull, UnsafeServer
+from coordq.errors import CoordqError, InvalidSetting, NoMajority, RedisFull, UnsafeServer
 
 PAGE_KEYS: Final = 1000
 POLL_MIN_S: Final = 0.002
@@ -152,9 +152,10 @@ class RedisStore:
         remove: Sequence[str] = (),
         timeout_s: float,
     ) -> None:
-        raise NoConsensusStore(
+        raise InvalidSetting(
             "Only etcd has voters to change, and this store is the namespace's Redis. Set "
-            "COORDQ_CONSENSUS or --consensus to etcd://a,b,c."
+            "COORDQ_CONSENSUS or --consensus to etcd://a,b,c.",
+            code="no-consensus-store",
         )
 
     async def close(self) -> None:

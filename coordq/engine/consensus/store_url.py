@@ -17,7 +17,7 @@ from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from coordq import settings
-from coordq.errors import InvalidURL
+from coordq.errors import InvalidInput
 
 DEFAULT_PORT: Final = 2379
 _TLS_FILES: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
@@ -56,7 +56,10 @@ class StoreURL:
         return replace(self, addresses=tuple(addresses))
 
     def ssl_context(self) -> ssl.SSLContext:
-        """Loads the TLS files into a context that verifies servers. Raises InvalidURL."""
+        """Loads the TLS files into a context that verifies servers.
+
+        Raises InvalidInput (invalid-url).
+        """
         authority, certificate, key = map(self.tls_files.get, _TLS_FILES)
         what = "ssl_ca_certs"
         try:
@@ -71,7 +74,10 @@ class StoreURL:
 
 
 def parse_store_url(text: object) -> StoreURL:
-    """Parses the URL of a store. Raises InvalidURL, which never quotes a possible password."""
+    """Parses the URL of a store.
+
+    Raises InvalidInput (invalid-url), which never quotes a possible password.
+    """
     if not isinstance(text, str):
         raise _invalid(f"give text, not {type(text).__name__}")
     scheme = _SCHEME.match(text)
@@ -90,11 +96,14 @@ def parse_store_url(text: object) -> StoreURL:
 
 
 def parse_address(text: str) -> str:
-    """Returns HOST:PORT of one voter. Raises InvalidURL."""
+    """Returns HOST:PORT of one voter. Raises InvalidInput (invalid-url)."""
     address = _normalize(text)
     if address is None:
         shown = text.rpartition("@")[2]
-        raise InvalidURL(f"{shown!r} is not the address of a voter: write only {_ADDRESS_FORM}.")
+        raise InvalidInput(
+            f"{shown!r} is not the address of a voter: write only {_ADDRESS_FORM}.",
+            code="invalid-url",
+        )
     return address
 
 
@@ -157,5 +166,7 @@ def _parse_query(query: str, *, tls: bool) -> dict[str, str]:
     return files
 
 
-def _invalid(why: str) -> InvalidURL:
-    return InvalidURL(f"The address of the consensus store is invalid: {why}.")
+def _invalid(why: str) -> InvalidInput:
+    return InvalidInput(
+        f"The address of the consensus store is invalid: {why}.", code="invalid-url"
+    )

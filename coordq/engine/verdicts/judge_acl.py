@@ -7,7 +7,7 @@ from typing import Final
 
 from coordq.engine import keys
 from coordq.engine.verdicts import verdict_keys
-from coordq.errors import ServerTooOld
+from coordq.errors import UnsafeServer
 from coordq.names import check_name
 
 _FIRST_MAJOR_VERSION: Final = 7
@@ -19,14 +19,15 @@ def judge_acl(
 ) -> list[str]:
     """Returns the words of the ACL SETUSER command; it has only a hash of the password.
 
-    Raises InvalidName, ServerTooOld.
+    Raises InvalidInput (invalid-name), UnsafeServer (server-too-old).
     """
     check_name("judge", name)
     check_name("group", group)
     if int(server_version.partition(".")[0]) < _FIRST_MAJOR_VERSION:
-        raise ServerTooOld(
+        raise UnsafeServer(
             f"Redis {server_version} cannot let a user read a key without letting it write there, "
             "so a judge could erase the messages of the others. Use Redis 7 or newer, or Valkey.",
+            code="server-too-old",
             version=server_version,
         )
     root = keys.root(namespace, 0)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
-from coordq.errors import CoordqError, InvalidAgent, UnrecognizedData
+from coordq.errors import CoordqError, InvalidInput, UnrecognizedData
 from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
@@ -65,7 +65,7 @@ class AgentProfile(JSONFields):
 def make_profile(agent: object, **given: Any) -> AgentProfile:
     """Make a profile from the arguments of a caller; `persona` may be text.
 
-    ttl: seconds, for an agent outside workers. Raises InvalidAgent.
+    ttl: seconds, for an agent outside workers. Raises InvalidInput (invalid-agent).
     """
     name = check_agent_name(agent)
     facts = check_facts(name, given)
@@ -73,22 +73,28 @@ def make_profile(agent: object, **given: Any) -> AgentProfile:
 
 
 def check_agent_name(given: object) -> str:
-    """`given` itself when it is a valid agent name. Raises InvalidAgent."""
+    """`given` itself when it is a valid agent name. Raises InvalidInput (invalid-agent)."""
     return _checked_name("agent", "agent", given)
 
 
 def check_facts(agent: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate fields of a profile. Raises InvalidAgent."""
+    """Validate fields of a profile. Raises InvalidInput (invalid-agent)."""
     for name in given:
         if name not in _CHECKS:
             known = ", ".join(sorted(_CHECKS))
-            raise InvalidAgent(f"agent {agent!r} has no {name!r}; there are: {known}.", field=name)
+            raise InvalidInput(
+                f"agent {agent!r} has no {name!r}; there are: {known}.",
+                code="invalid-agent",
+                field=name,
+            )
     facts: dict[str, Any] = {
         name: _CHECKS[name](agent, name, value) for name, value in given.items()
     }
     stand_ins: Collection[str] = facts.get("stand_ins", ())
     if agent in stand_ins:
-        raise InvalidAgent(f"agent {agent!r} cannot stand in for itself.", field="stand_ins")
+        raise InvalidInput(
+            f"agent {agent!r} cannot stand in for itself.", code="invalid-agent", field="stand_ins"
+        )
     if "ttl" in facts:
         facts["ttl_ms"] = facts.pop("ttl")
     return facts
@@ -97,13 +103,14 @@ def check_facts(agent: str, given: Mapping[str, Any]) -> dict[str, Any]:
 def overrides_text(agent: str, before: Mapping[str, Any], given: Mapping[str, Any]) -> str:
     """The overrides of an operator after a change, as JSON text; None removes an override.
 
-    Raises InvalidAgent.
+    Raises InvalidInput (invalid-agent).
     """
     for name in given:
         if name not in OVERRIDABLE:
-            raise InvalidAgent(
+            raise InvalidInput(
                 f"agent {agent!r}: {name} comes from the agent's code or registration, and cannot "
                 f"be overridden. These can: {', '.join(OVERRIDABLE)}.",
+                code="invalid-agent",
                 field=name,
             )
     dropped = {name for name, value in given.items() if value is None}
@@ -140,7 +147,7 @@ def _checked_name(kind: str, field: str, given: object) -> str:
     try:
         return check_name(kind, given)
     except CoordqError as error:
-        raise InvalidAgent(str(error), field=field, name=given) from error
+        raise InvalidInput(str(error), code="invalid-agent", field=field, name=given) from error
 
 
 def _optional_name(_agent: str, field: str, given: object) -> str:
@@ -149,13 +156,17 @@ def _optional_name(_agent: str, field: str, given: object) -> str:
 
 def _names(agent: str, field: str, given: Any) -> tuple[str, ...]:
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Collection):
-        raise InvalidAgent(
-            f"agent {agent!r}: {field}={given!r:.80} is not a list of names.", field=field
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r:.80} is not a list of names.",
+            code="invalid-agent",
+            field=field,
         )
     most = NAMES_MAX[field]
     if len(given) > most:
-        raise InvalidAgent(
-            f"agent {agent!r}: {len(given):,} {field} are more than {most:,}.", field=field
+        raise InvalidInput(
+            f"agent {agent!r}: {len(given):,} {field} are more than {most:,}.",
+            code="invalid-agent",
+            field=field,
         )
     kind = {"capabilities": "capability", "tasks": "task", "stand_ins": "agent"}[field]
     return tuple(dict.fromkeys(_checked_name(kind, field, one) for one in given))
@@ -170,18 +181,21 @@ def _persona(agent: str, field: str, given: Any) -> Persona:
         return {}
     persona = {"text": given} if isinstance(given, str) else given
     if not isinstance(persona, Mapping) or not all(isinstance(key, str) for key in persona):
-        raise InvalidAgent(
-            f"agent {agent!r}: a persona is text or a mapping with text as keys.", field=field
+        raise InvalidInput(
+            f"agent {agent!r}: a persona is text or a mapping with text as keys.",
+            code="invalid-agent",
+            field=field,
         )
     try:
         size = len(_line(persona))
     except (TypeError, ValueError) as error:
-        raise InvalidAgent(
-            f"agent {agent!r}: the persona is not JSON: {error}.", field=field
+        raise InvalidInput(
+            f"agent {agent!r}: the persona is not JSON: {error}.", code="invalid-agent", field=field
         ) from error
     if size > PERSONA_MAX:
-        raise InvalidAgent(
+        raise InvalidInput(
             f"agent {agent!r}: the persona has {size:,} bytes; the registry keeps {PERSONA_MAX:,}.",
+            code="invalid-agent",
             field=field,
         )
     return dict(persona)
@@ -189,24 +203,32 @@ def _persona(agent: str, field: str, given: Any) -> Persona:
 
 def _text(agent: str, field: str, given: Any) -> str:
     if not isinstance(given, str):
-        raise InvalidAgent(f"agent {agent!r}: {field}={given!r:.80} is not text.", field=field)
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r:.80} is not text.",
+            code="invalid-agent",
+            field=field,
+        )
     if len(given) > TEXT_MAX:
-        raise InvalidAgent(
+        raise InvalidInput(
             f"agent {agent!r}: {field} has {len(given):,} characters; use up to {TEXT_MAX:,}.",
+            code="invalid-agent",
             field=field,
         )
     try:
         given.encode()
     except UnicodeEncodeError as error:
-        raise InvalidAgent(f"agent {agent!r}: {field} is not Unicode.", field=field) from error
+        raise InvalidInput(
+            f"agent {agent!r}: {field} is not Unicode.", code="invalid-agent", field=field
+        ) from error
     return given
 
 
 def _load(agent: str, field: str, given: Any) -> int:
     if not is_whole(given, 0, LOAD_MAX):
-        raise InvalidAgent(
+        raise InvalidInput(
             f"agent {agent!r}: {field}={given!r}: give a whole number of tasks up to {LOAD_MAX:,},"
             " 0 for as many as its workers have slots.",
+            code="invalid-agent",
             field=field,
         )
     return given
@@ -214,9 +236,10 @@ def _load(agent: str, field: str, given: Any) -> int:
 
 def _weight(agent: str, field: str, given: Any) -> float:
     if not is_number(given, WEIGHT_MIN, WEIGHT_MAX):
-        raise InvalidAgent(
+        raise InvalidInput(
             f"agent {agent!r}: {field}={given!r}: give a number from {WEIGHT_MIN} to "
             f"{WEIGHT_MAX:g}; others have 1.",
+            code="invalid-agent",
             field=field,
         )
     return float(given)
@@ -224,8 +247,10 @@ def _weight(agent: str, field: str, given: Any) -> float:
 
 def _ttl(agent: str, field: str, given: Any) -> int:
     if not is_number(given, 1, TTL_MAX_S):
-        raise InvalidAgent(
-            f"agent {agent!r}: {field}={given!r}: give from 1 second to a day.", field=field
+        raise InvalidInput(
+            f"agent {agent!r}: {field}={given!r}: give from 1 second to a day.",
+            code="invalid-agent",
+            field=field,
         )
     return round(given * 1000)
 

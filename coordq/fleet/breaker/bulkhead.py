@@ -13,7 +13,7 @@ from threading import Condition
 from typing import Any, Final
 
 from coordq.durations import format_duration
-from coordq.errors import BulkheadFull, InvalidBreaker
+from coordq.errors import BulkheadFull, InvalidInput
 from coordq.number_validation import is_number, is_whole
 
 CONCURRENCY_MAX: Final = 100_000
@@ -21,15 +21,18 @@ WAIT_MAX_S: Final = 3600.0
 
 
 def check_limit(concurrency: object, wait_timeout: object) -> None:
-    """Validate the limit and the waiting time. Raises InvalidBreaker."""
+    """Validate the limit and the waiting time. Raises InvalidInput (invalid-breaker)."""
     if not is_whole(concurrency, 0, CONCURRENCY_MAX):
-        raise InvalidBreaker(
+        raise InvalidInput(
             f"concurrency={concurrency!r}: give a whole number up to {CONCURRENCY_MAX:,}, 0: any.",
+            code="invalid-breaker",
             field="concurrency",
         )
     if not is_number(wait_timeout, 0, WAIT_MAX_S):
-        raise InvalidBreaker(
-            f"wait_timeout={wait_timeout!r}: give seconds, up to an hour.", field="wait_timeout"
+        raise InvalidInput(
+            f"wait_timeout={wait_timeout!r}: give seconds, up to an hour.",
+            code="invalid-breaker",
+            field="wait_timeout",
         )
 
 

@@ -10,7 +10,7 @@ from collections import deque
 from threading import Lock
 from typing import Final
 
-from coordq.errors import InvalidBreaker
+from coordq.errors import InvalidInput
 from coordq.number_validation import is_number, is_whole
 
 WINDOW_S: Final = 10.0
@@ -21,17 +21,20 @@ class RetryBudget:
     """The retry budget of one process for one subject. Thread-safe.
 
     share: retries in ten seconds, as a share of the calls. floor: how many retries are always
-    allowed in ten seconds. Raises InvalidBreaker.
+    allowed in ten seconds. Raises InvalidInput (invalid-breaker).
     """
 
     __slots__ = ("_floor", "_lock", "_share", "_slices")
 
     def __init__(self, share: float = 0.2, min_retries: int = 3) -> None:
         if not is_number(share, 0, 1):
-            raise InvalidBreaker(f"share={share!r}: give a share from 0 to 1.", field="share")
+            raise InvalidInput(
+                f"share={share!r}: give a share from 0 to 1.", code="invalid-breaker", field="share"
+            )
         if not is_whole(min_retries, 0, 1000):
-            raise InvalidBreaker(
+            raise InvalidInput(
                 f"min_retries={min_retries!r}: give a whole number of retries up to 1000.",
+                code="invalid-breaker",
                 field="floor",
             )
         self._share = share

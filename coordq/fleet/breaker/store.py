@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine.call import Call
-from coordq.errors import InvalidBreaker, InvalidOption
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.fleet.breaker.thresholds import Thresholds, check_subject, read_thresholds
 from coordq.ids import new_id
 from coordq.number_validation import is_whole
@@ -135,7 +135,9 @@ def record_calls(
     for field in ("calls", "failures", "slow", "rejected"):
         amount = getattr(counts, field)
         if not is_whole(amount, 0, AMOUNT_MAX):
-            raise InvalidBreaker(f"{field}={amount!r}: give a whole number.", field=field)
+            raise InvalidInput(
+                f"{field}={amount!r}: give a whole number.", code="invalid-breaker", field=field
+            )
     args = (
         check_subject(subject),
         new_id(),
@@ -166,7 +168,7 @@ def _answer(reply: Any) -> BreakerReply:
 def override(subject: str, state: str, *, by: str, reason: str = "") -> Call[bool]:
     """Open or close a breaker until it is reset; returns whether that changed anything.
 
-    Raises InvalidOption, InvalidName.
+    Raises InvalidOption, InvalidInput (invalid-name).
     """
     if state not in OVERRIDES:
         raise InvalidOption(f"state={state!r}: use one of {', '.join(OVERRIDES)}.", option="state")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from coordq.durations import format_duration
-from coordq.errors import InvalidBreaker
+from coordq.errors import InvalidInput
 from coordq.json_fields import JSONFields
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
@@ -51,8 +51,10 @@ class Thresholds(JSONFields):
             value: object = getattr(self, name)
             if not (is_whole if name in _WHOLE else is_number)(value, least, most):
                 whole = "a whole number" if name in _WHOLE else "a number"
-                raise InvalidBreaker(
-                    f"{name}={value!r}: give {whole} from {least:g} to {most:,g}.", field=name
+                raise InvalidInput(
+                    f"{name}={value!r}: give {whole} from {least:g} to {most:,g}.",
+                    code="invalid-breaker",
+                    field=name,
                 )
 
     def to_text(self) -> str:
@@ -82,13 +84,14 @@ class Thresholds(JSONFields):
 
 
 def make_thresholds(**given: Any) -> Thresholds:
-    """Make thresholds from the arguments of a caller. Raises InvalidBreaker."""
+    """Make thresholds from the arguments of a caller. Raises InvalidInput (invalid-breaker)."""
     known = [one.name for one in fields(Thresholds)]
     for field in given:
         if field not in known:
-            raise InvalidBreaker(
+            raise InvalidInput(
                 f"A breaker has no threshold {field!r}; there are: {', '.join(known)}"
                 f"{did_you_mean(field, known)}",
+                code="invalid-breaker",
                 field=field,
             )
     return Thresholds(**given)

@@ -29,7 +29,7 @@ from coordq.engine.gossip.values import (
     GossipEvent,
     GossipMember,
 )
-from coordq.errors import CoordqError, GossipUnreachable, InvalidMessage, PayloadTooLarge
+from coordq.errors import CoordqError, GossipUnreachable, InvalidInput, PayloadTooLarge
 from coordq.fleet.gossip.keyring import key_file, read_keyring
 from coordq.json_fields import read_json
 from coordq.stored_data import READ_ERRORS
@@ -288,12 +288,16 @@ class LocalMember:
 
 
 def encode_broadcast(data: object) -> bytes:
-    """The bytes of a broadcast; text is UTF-8. Raises InvalidMessage and PayloadTooLarge."""
+    """The bytes of a broadcast; text is UTF-8.
+
+    Raises InvalidInput (invalid-message) and PayloadTooLarge.
+    """
     with suppress(UnicodeError):
         data = data.encode() if isinstance(data, str) else data
     if not isinstance(data, bytes):
-        raise InvalidMessage(
-            f"A broadcast is bytes or valid Unicode text: encode this {type(data).__name__}."
+        raise InvalidInput(
+            f"A broadcast is bytes or valid Unicode text: encode this {type(data).__name__}.",
+            code="invalid-message",
         )
     if len(data) > BROADCAST_BYTES_MAX:
         raise PayloadTooLarge(

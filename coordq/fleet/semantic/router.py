@@ -40,7 +40,8 @@ class SemanticRouter:
     The same routes and text give the same decision, whatever the routes were before. Concurrent
     calls may call the embedder concurrently.
 
-    Raises InvalidRoutes, InvalidName, InvalidSetting, InvalidEmbedding.
+    Raises InvalidInput (invalid-routes, invalid-name), InvalidSetting, CoordqError
+    (invalid-embedding).
     """
 
     def __init__(
@@ -107,7 +108,7 @@ class SemanticRouter:
         top: the most routes to name, 1 to 16. among: consider only these routes. fresh: make a new
         decision. With `among` or `fresh` the cache is not used.
 
-        Raises InvalidArguments, PayloadTooLarge, InvalidOption, InvalidEmbedding.
+        Raises InvalidArguments, PayloadTooLarge, InvalidOption, CoordqError (invalid-embedding).
         """
         check_text(text)
         check_top(top)

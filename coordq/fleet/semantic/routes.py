@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
-from coordq.errors import InvalidArguments, InvalidName, InvalidRoutes, PayloadTooLarge
+from coordq.errors import InvalidArguments, InvalidInput, PayloadTooLarge, is_error
 from coordq.names import check_name
 from coordq.number_validation import is_number
 
@@ -37,7 +37,7 @@ Routes: TypeAlias = Mapping[str, "Route | Iterable[str] | Mapping[str, Any]"]
 
 
 def checked(routes: Routes) -> dict[str, Route]:
-    """Validate routes; returns them by name, sorted. Raises InvalidRoutes."""
+    """Validate routes; returns them by name, sorted. Raises InvalidInput (invalid-routes)."""
     if not isinstance(routes, Mapping):
         raise _invalid("", f"write texts by name, not {type(routes).__name__}")
     if len(routes) > ROUTES_MAX:
@@ -47,11 +47,13 @@ def checked(routes: Routes) -> dict[str, Route]:
 
 
 def checked_route(name: Any, given: Any) -> Route:
-    """Validate one route. Raises InvalidRoutes."""
+    """Validate one route. Raises InvalidInput (invalid-routes)."""
     try:
         check_name("route", name)
-    except InvalidName as error:
-        raise InvalidRoutes(str(error), route=name) from error
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
+        raise InvalidInput(str(error), code="invalid-routes", route=name) from error
     if isinstance(given, Route):
         given = {"texts": given.texts, "threshold": given.threshold}
     elif not isinstance(given, Mapping):
@@ -63,7 +65,7 @@ def checked_route(name: Any, given: Any) -> Route:
 
 
 def check_threshold(value: Any) -> float:
-    """`value` itself when it is a valid threshold. Raises InvalidRoutes."""
+    """`value` itself when it is a valid threshold. Raises InvalidInput (invalid-routes)."""
     return _checked_threshold("", value)
 
 
@@ -120,6 +122,6 @@ def _excerpt(value: Any) -> str:
     return text if len(text) <= 60 else text[:57] + "..."  # noqa: PLR2004 - a line's worth
 
 
-def _invalid(name: str, what: str) -> InvalidRoutes:
+def _invalid(name: str, what: str) -> InvalidInput:
     place = f"route {name}: " if name else "routes: "
-    return InvalidRoutes(f"{place}{what}.", route=name)
+    return InvalidInput(f"{place}{what}.", code="invalid-routes", route=name)

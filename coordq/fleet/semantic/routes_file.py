@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coordq.config_file import unknown_key
-from coordq.errors import CoordqError, InvalidRoutes
+from coordq.errors import CoordqError, InvalidInput
 from coordq.file_reader import as_text, parse, read_text
 from coordq.fleet.semantic.routes import Route, check_threshold, checked
 from coordq.names import check_name
@@ -40,7 +40,10 @@ class RoutesFile:
 
 
 def read_routes(path: Path) -> RoutesFile:
-    """Read the routes of a file. Raises InvalidRoutes with the place and what to write."""
+    """Read the routes of a file.
+
+    Raises InvalidInput (invalid-routes) with the place and what to write.
+    """
     found = file_of(read_table(path), path)
     if not found.routes:
         raise refuse(path, "routes", "write at least one route, with texts that describe it")
@@ -66,11 +69,11 @@ def file_of(data: Mapping[str, Any], path: Path, also: Iterable[str] = ()) -> Ro
             embedder=embedder,
         )
     except CoordqError as error:
-        raise InvalidRoutes(f"{path}: {error}", file=str(path)) from error
+        raise InvalidInput(f"{path}: {error}", code="invalid-routes", file=str(path)) from error
 
 
 def read_table(path: Path) -> dict[str, Any]:
-    """Read a file as plain data. Raises InvalidRoutes."""
+    """Read a file as plain data. Raises InvalidInput (invalid-routes)."""
     try:
         data = as_text(parse(read_text(path), path.suffix), except_keys={"threshold"})
     except ValueError as error:
@@ -80,7 +83,7 @@ def read_table(path: Path) -> dict[str, Any]:
     return data
 
 
-def refuse(path: Path, place: str, what: str) -> InvalidRoutes:
+def refuse(path: Path, place: str, what: str) -> InvalidInput:
     """The error for a place in a file."""
     where = f"{path}: {place}" if place else str(path)
-    return InvalidRoutes(f"{where}: {what}.", file=str(path), place=place)
+    return InvalidInput(f"{where}: {what}.", code="invalid-routes", file=str(path), place=place)

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from coordq.errors import InvalidTopology
+from coordq.errors import InvalidInput
 from coordq.json_fields import JSONFields
 from coordq.number_validation import is_number, is_whole
 
@@ -32,7 +32,10 @@ _WHOLE: Final = ("star_max", "tree_max", "fanout", "group_size")
 
 @dataclass(frozen=True, slots=True)
 class AdaptiveRules(JSONFields):
-    """The limits of an adaptive topology. Raises InvalidTopology for contradictory ones."""
+    """The limits of an adaptive topology.
+
+    Raises InvalidInput (invalid-topology) for contradictory ones.
+    """
 
     star_max: int = 8
     """The largest star, in agents."""
@@ -63,8 +66,8 @@ class AdaptiveRules(JSONFields):
             )
 
 
-def _invalid(words: str) -> InvalidTopology:
-    return InvalidTopology(words, rule="adapt", agents=[])
+def _invalid(words: str) -> InvalidInput:
+    return InvalidInput(words, code="invalid-topology", rule="adapt", agents=[])
 
 
 @dataclass(frozen=True, slots=True)

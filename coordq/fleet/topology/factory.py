@@ -39,7 +39,7 @@ def make_topology(kind: str, members: Iterable[str] = (), /, **given: Any) -> To
     Members can be omitted if groups, reports or links name them all. See `Topology` for
     `degree_max`, `non_members`, `in_flight` and `adapt`.
 
-    Raises InvalidTopology and InvalidName; `check` validates the graph.
+    Raises InvalidInput (invalid-topology, invalid-name); `check` validates the graph.
     """
     if kind not in (*KINDS, AUTO):
         raise invalid_topology("kind", f"kind={kind!r}: use one of {', '.join((*KINDS, AUTO))}.")

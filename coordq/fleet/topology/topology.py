@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields
 from itertools import combinations, pairwise
 from typing import Any, Final
 
-from coordq.errors import InvalidTopology
+from coordq.errors import InvalidInput
 from coordq.fleet.topology.adaptive_rules import AdaptiveRules
 from coordq.json_fields import read_json
 from coordq.names import check_name
@@ -124,7 +124,7 @@ def _plain(value: Any) -> Any:
 
 
 def read_topology(facts: object) -> Topology:
-    """Make a topology from plain JSON. Raises InvalidTopology, InvalidName."""
+    """Make a topology from plain JSON. Raises InvalidInput (invalid-topology, invalid-name)."""
     if not isinstance(facts, Mapping):
         raise invalid_topology("form", f"A topology is a JSON object, not {type(facts).__name__}.")
     known = [one.name for one in fields(Topology)]
@@ -163,9 +163,9 @@ def load_topology(text: bytes | str) -> Topology | None:
         return None
 
 
-def invalid_topology(rule: str, words: str, *agents: str) -> InvalidTopology:
+def invalid_topology(rule: str, words: str, *agents: str) -> InvalidInput:
     """The error for a topology that breaks a rule."""
-    return InvalidTopology(words, rule=rule, agents=list(agents))
+    return InvalidInput(words, code="invalid-topology", rule=rule, agents=list(agents))
 
 
 def _names(field: str, given: object) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from coordq.errors import InvalidTopology
+from coordq.errors import InvalidInput
 from coordq.fleet.topology.graph import connected_components, find_cycle, make_graph
 from coordq.fleet.topology.topology import MEMBERS_MAX, Topology
 from coordq.json_fields import JSONFields
@@ -34,14 +34,16 @@ class Problem(JSONFields):
 
 
 def check_topology(topology: Topology, registered: Collection[str] | None = None) -> Topology:
-    """Return the topology if it is valid. Raises InvalidTopology with its first problem.
+    """Return the topology if it is valid.
 
     The error has `rule`, `agents` and `find_problems`, which are all of them.
+    Raises InvalidInput (invalid-topology) with its first problem.
     """
     found = find_problems(topology, registered)
     if found:
-        raise InvalidTopology(
+        raise InvalidInput(
             _summary(found),
+            code="invalid-topology",
             rule=found[0].rule,
             agents=list(found[0].agents),
             problems=[one.to_json() for one in found],

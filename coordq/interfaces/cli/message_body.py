@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from coordq import file_reader, json_fields
-from coordq.errors import InvalidMessage
+from coordq.errors import InvalidInput
 from coordq.interfaces.cli.click_base import option, option_group
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.work import ambiguous_values
@@ -27,7 +27,7 @@ def read_body(
 ) -> tuple[Any, dict[str, Any]]:
     """The body of a message, and what its envelope needs so that listeners decide on types.
 
-    Raises UsageError, InvalidArguments or InvalidMessage.
+    Raises UsageError, InvalidArguments or InvalidInput (invalid-message).
     """
     if sum((bool(pairs), body is not None, text is not None)) > 1:
         raise click.UsageError("Give the body only once: as KEY=VALUE, --body or --text.")
@@ -45,27 +45,27 @@ def read_body(
 
 
 def read_text(file: str) -> str:
-    """The text of a file; - is stdin. Raises InvalidMessage."""
+    """The text of a file; - is stdin. Raises InvalidInput (invalid-message)."""
     try:
         return file_reader.read_text(sys.stdin.buffer if file == "-" else Path(file))
     except ValueError as error:
-        raise InvalidMessage(f"{file}: {error}.") from error
+        raise InvalidInput(f"{file}: {error}.", code="invalid-message") from error
 
 
 def read_lines(file: str) -> list[str]:
-    """The lines of a file; - is stdin. Raises InvalidMessage."""
+    """The lines of a file; - is stdin. Raises InvalidInput (invalid-message)."""
     try:
         with click.open_file(file, "rb") as opened:
             return [line.decode("utf-8-sig") for line in file_reader.read_lines(opened)]
     except (OSError, ValueError) as error:
-        raise InvalidMessage(f"{file} cannot be read: {error}.") from error
+        raise InvalidInput(f"{file} cannot be read: {error}.", code="invalid-message") from error
 
 
 def read_json(text: str, source: str) -> Any:
-    """Parse JSON. source: where it is from, for errors. Raises InvalidMessage."""
+    """Parse JSON. source: where it is from, for errors. Raises InvalidInput (invalid-message)."""
     try:
         return json_fields.read_json(text)
     except ValueError as error:
-        raise InvalidMessage(
-            f"{source} is not JSON: {error}. For plain text use --text."
+        raise InvalidInput(
+            f"{source} is not JSON: {error}. For plain text use --text.", code="invalid-message"
         ) from error

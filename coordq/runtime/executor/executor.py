@@ -155,8 +155,8 @@ class Executor:
     async def boot(self) -> None:
         """Compile every handler and call the boot hooks, before the first claim.
 
-        Raises InvalidAgent for type hints that cannot be used, and what a `before_worker_boot`
-        raises.
+        Raises InvalidInput (invalid-agent) for type hints that cannot be used, and what a
+        `before_worker_boot` raises.
         """
         for handler in self.handlers.values():
             handler.prepare()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq import blocking_waits
 from coordq.background_tasks import BackgroundTasks
-from coordq.errors import CoordqError, InvalidAgent
+from coordq.errors import CoordqError, InvalidInput
 from coordq.runtime import exit_deadline, logs
 from coordq.runtime.executor.containment import forks
 from coordq.runtime.executor.containment.event_loop import run_until_done
@@ -121,13 +121,15 @@ def _claim(job: dict[str, Any]) -> Claim:
 
 
 def _load(targets: Sequence[str], name: str) -> Handler:
-    """The task's handler, to be run in this process. Raises InvalidAgent."""
+    """The task's handler, to be run in this process. Raises InvalidInput (invalid-agent)."""
     for agent in load(targets).agents:
         if name in agent.handlers:
             handler = agent.handlers[name]
             handler.isolation = "none"
             return handler
-    raise InvalidAgent(f"a fresh process found no task {name!r} in {', '.join(targets)}.")
+    raise InvalidInput(
+        f"a fresh process found no task {name!r} in {', '.join(targets)}.", code="invalid-agent"
+    )
 
 
 def _engine_facts(job: dict[str, Any]) -> Any:

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.blocking_waits import report_wait
-from coordq.errors import InvalidAgent
+from coordq.errors import InvalidInput
 from coordq.progress import read_progress
 from coordq.runtime import logs
 from coordq.runtime.executor.containment import forks
@@ -87,7 +87,7 @@ async def run_isolated(
     """Run a claim's task in a new process and return its outcome; None if the claim was lost.
 
     When cancelled, kills the process and its whole group. Raises Crashed if the process ended
-    without an outcome, InvalidAgent if it could not load the task.
+    without an outcome, InvalidInput (invalid-agent) if it could not load the task.
     """
     ours, theirs = socket.socketpair()
     forks.close_in_forks(ours)
@@ -158,7 +158,7 @@ async def _listen(
             case ["wait", change, queue]:
                 report_wait(change, queue)
             case ["unloadable", text]:
-                raise InvalidAgent(text)
+                raise InvalidInput(text, code="invalid-agent")
             case ["lost"]:
                 return None
             case ["outcome", kind, body, delay_ms, units]:

@@ -4,7 +4,8 @@ Targets are imported as `python -m` would: the current folder is importable, and
 by which its application imports it (`import_paths.py`). Still, a user's `redis.py` is not what
 `import redis` finds, two folders may both have an `echo.py`, and `from ._shared import x` works.
 
-What cannot be loaded raises an InvalidAgent that names file, line and cause, and leaves nothing
+What cannot be loaded raises an InvalidInput (invalid-agent) that names file, line and cause, and
+leaves nothing
 behind: no module, no agent, no entry on `sys.path`.
 """
 
@@ -14,7 +15,7 @@ import importlib
 import os
 import sys
 import traceback
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from itertools import islice
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import coordq
-from coordq.errors import InvalidAgent, ScriptMissing
+from coordq.errors import CoordqError, InvalidInput, is_error, suppress_errors
 from coordq.runtime.executor.import_paths import APP, add_to_path, import_root, module_name
 from coordq.work.handlers.agent import Agent
 
@@ -87,11 +88,13 @@ def load(targets: Sequence[str]) -> Loaded:
     object (`app/crawl.py:agent`). Like an import, loading the same place twice in one process
     gives the same objects.
 
-    Raises InvalidAgent for a target that does not exist, does not import or holds no agent, and
-    for two agents with a task of the same name. Facts: target, file, line, cause.
+    Raises InvalidInput (invalid-agent) for a target that does not exist, does not import or holds
+    no agent, and for two agents with a task of the same name. Facts: target, file, line, cause.
     """
     if not targets:
-        raise InvalidAgent("nothing to load: name a file, a folder or a module.", target="")
+        raise InvalidInput(
+            "nothing to load: name a file, a folder or a module.", code="invalid-agent", target=""
+        )
     modules, path = set(sys.modules), list(sys.path)
     parsed = [_parse(text) for text in targets]
     try:
@@ -115,7 +118,9 @@ def source_files(targets: Sequence[str]) -> list[Path]:
     for text in targets:
         try:
             target = _parse(text)
-        except InvalidAgent:
+        except InvalidInput as error:
+            if not is_error(error, "invalid-agent"):
+                raise
             continue
         for file in _sources(target):
             files.setdefault(file)
@@ -128,7 +133,7 @@ def application_folders(targets: Sequence[str]) -> list[str]:
     """The folders of the applications around the targets, from which those may import."""
     roots = []
     for text in targets:
-        with suppress(InvalidAgent):
+        with suppress_errors("invalid-agent"):
             roots.append(_parse(text).root)
     return [str(root) for root in dict.fromkeys(roots) if root]
 
@@ -136,13 +141,15 @@ def application_folders(targets: Sequence[str]) -> list[str]:
 def builtin_workers() -> Path:
     """The folder of the agents that come with coordq: in the wheel, or beside a checkout.
 
-    Raises ScriptMissing if there is none, because the installation is incomplete.
+    Raises CoordqError (script-missing) if there is none, because the installation is incomplete.
     """
     for folder in _builtin_places():
         if (folder / "echo.py").is_file():
             return folder
     package = coordq.__path__[0]
-    raise ScriptMissing(f"workers/ is not in {package}: install coordq again.", place=package)
+    raise CoordqError(
+        f"workers/ is not in {package}: install coordq again.", code="script-missing", place=package
+    )
 
 
 def _builtin_places() -> tuple[Path, Path]:
@@ -188,8 +195,10 @@ def _loadable(text: str, path: Path, attribute: str) -> Path:
     return path.resolve()
 
 
-def _refusal(text: str, cause: str) -> InvalidAgent:
-    return InvalidAgent(f"cannot load {text!r}: {cause}.", target=text, cause=cause)
+def _refusal(text: str, cause: str) -> InvalidInput:
+    return InvalidInput(
+        f"cannot load {text!r}: {cause}.", code="invalid-agent", target=text, cause=cause
+    )
 
 
 # Importing
@@ -294,27 +303,33 @@ def _forget(before: set[str], targets: Sequence[_Target]) -> None:
 
 @contextmanager
 def _explained(text: str, folder: Path | None) -> Iterator[None]:
-    """Turn whatever an import raises into an InvalidAgent that says where and why."""
+    """Turn whatever an import raises into an InvalidInput that says where and why."""
     try:
         yield
     except (Exception, SystemExit) as error:
         file, line = _place_of(error, folder)
-        cause = str(error) if isinstance(error, InvalidAgent) else _one_line(error)
+        cause = str(error) if is_error(error, "invalid-agent") else _one_line(error)
         cause += _relative_hint(error, folder)
         where = f"{_short(file)}:{line}: " if file else ""
         message = f"cannot load {text!r}: {where}{cause}"
-        raise InvalidAgent(message, target=text, file=file, line=line, cause=cause) from error
+        raise InvalidInput(
+            message, code="invalid-agent", target=text, file=file, line=line, cause=cause
+        ) from error
 
 
 @contextmanager
 def _located(handler: Handler) -> Iterator[None]:
-    """Put the place of a handler in front of the message of its InvalidAgent."""
+    """Put the place of a handler in front of the message of its InvalidInput (invalid-agent)."""
     try:
         yield
-    except InvalidAgent as error:
+    except InvalidInput as error:
+        if not is_error(error, "invalid-agent"):
+            raise
         file, line = _defined_at(handler)
         message = f"{_short(file)}:{line}: {error}"
-        raise InvalidAgent(message, file=file, line=line, cause=str(error)) from error
+        raise InvalidInput(
+            message, code="invalid-agent", file=file, line=line, cause=str(error)
+        ) from error
 
 
 def _one_line(error: BaseException) -> str:
@@ -361,12 +376,13 @@ def _distinct(agents: list[Agent]) -> list[Agent]:
     return unique
 
 
-def _clash(first: Handler, second: Handler) -> InvalidAgent:
+def _clash(first: Handler, second: Handler) -> InvalidInput:
     file, line = _defined_at(second)
     there = ":".join(map(str, _defined_at(first)))
     cause = f"{second.name!r} is already defined by agent {first.agent.name!r} at {there}"
-    return InvalidAgent(
+    return InvalidInput(
         f"{_short(file)}:{line}: {cause}; give one of them another name.",
+        code="invalid-agent",
         file=file,
         line=line,
         cause=cause,

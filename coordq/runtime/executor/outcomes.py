@@ -24,13 +24,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from coordq.errors import (
-    CoordqError,
-    InvalidArguments,
-    InvalidLimit,
-    PayloadTooLarge,
-    is_error,
-)
+from coordq.errors import CoordqError, InvalidArguments, InvalidInput, PayloadTooLarge, is_error
 from coordq.json_fields import read_json
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.control_exceptions import (
@@ -42,7 +36,6 @@ from coordq.work.handlers.control_exceptions import (
     Suspended,
 )
 from coordq.work.handlers.middleware import AttemptError
-from coordq.work.handlers.type_codec import ResultNotJSON
 from coordq.work.limits.limit import encode_limit_name
 from coordq.work.spec import MAX_ATTEMPTS
 from coordq.work.stored_error import Cancelled, TotalTimeoutExceeded, error_body, own_frames
@@ -142,7 +135,9 @@ def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
     try:
         # the one that was named, else the task's own first one
         slot = encode_limit_name(error.key) if error.key else next(iter(claim.spec.limits), "")
-    except InvalidLimit as bad:
+    except InvalidInput as bad:
+        if not is_error(bad, "invalid-limit"):
+            raise
         return failed(claim, bad, "exception")
     if not slot:
         return snoozed(claim, error.seconds)
@@ -151,7 +146,7 @@ def _postponed(claim: Claim, error: Snooze | RateLimited) -> TaskOutcome:
 
 def _final_reason(error: BaseException) -> str:
     """The reason of an error that a retry cannot repair; "" for others."""
-    if isinstance(error, ResultNotJSON):
+    if is_error(error, "result-not-json"):
         return "result-not-json"
     if isinstance(error, BatchResultCountMismatch):
         return "result-count"

@@ -13,7 +13,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.errors import ResultRejected
+from coordq.errors import CoordqError
 from coordq.json_fields import read_json
 
 if TYPE_CHECKING:
@@ -38,8 +38,8 @@ def saved_result(claim: Claim) -> bytes | None:
 async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> None:
     """Return when the second agent accepts a result. ctx: one whose calls are awaited.
 
-    Raises Suspended until there is a verdict, ResultRejected if it is bad, and the errors of
-    waiting for a task.
+    Raises Suspended until there is a verdict, CoordqError (result-rejected) if it is bad, and the
+    errors of waiting for a task.
     """
     if saved_result(claim) is None:
         await ctx.checkpoint({MARK: body.decode()})
@@ -50,9 +50,10 @@ async def validate(ctx: Context, claim: Claim, body: bytes, *, role: str) -> Non
     if good:
         return
     await ctx.checkpoint(None)  # the next attempt must not continue from a state that led here
-    raise ResultRejected(
+    raise CoordqError(
         f"The result of task {ctx.task_id} was rejected by an agent with the role {role!r} "
         f"({task_id}): {note or 'no reason was given'}.",
+        code="result-rejected",
         id=ctx.task_id,
         by=task_id,
         note=note,

@@ -97,7 +97,10 @@ class MessageClaim:
         return self._speaker
 
     def reply(self, body: Any, how: str) -> Call[Any]:
-        """Make a reply. how: part, last or error. Raises InvalidMessage, PayloadTooLarge."""
+        """Make a reply. how: part, last or error.
+
+        Raises InvalidInput (invalid-message), PayloadTooLarge.
+        """
         self._reply_nonce = self._reply_nonce or uuid4().hex
         call = reply_to(
             self.message,

@@ -66,7 +66,7 @@ def move_queue(
 ) -> MoveReport:
     """Move the jobs that one of RQ's queues has now. Functions are imported from this folder.
 
-    Raises InvalidName, InvalidOption, InvalidSetting, ReadOnly, RedisUnreachable.
+    Raises InvalidInput (invalid-name), InvalidOption, InvalidSetting, ReadOnly, RedisUnreachable.
     """
     check_name("queue", to)
     sys.path.insert(0, str(Path.cwd()))  # as `rq worker` does

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from coordq.background_tasks import BackgroundTasks
-from coordq.errors import Conflict, CoordqError, FleetNotFound, InvalidOption
+from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound
 from coordq.fleet.fleet_file import WORKERS_MAX
 from coordq.number_validation import is_whole
 from coordq.runtime.spawner.change_notifier import ChangeNotifier
@@ -107,12 +107,16 @@ class CommandHandler:
     # -- operations on groups ------------------------------------------------------------------
 
     def _chosen(self, name: str) -> list[WorkerGroup]:
-        """One group, or all. Raises FleetNotFound."""
+        """One group, or all. Raises NotFound (fleet-not-found)."""
         if not name:
             return list(self._groups.values())
         if name not in self._groups:
             names = ", ".join(self._groups)
-            raise FleetNotFound(f"The fleet has no group {name!r}; it has: {names}.", group=name)
+            raise NotFound(
+                f"The fleet has no group {name!r}; it has: {names}.",
+                code="fleet-not-found",
+                group=name,
+            )
         return [self._groups[name]]
 
     async def _run_exclusively(

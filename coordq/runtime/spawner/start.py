@@ -6,7 +6,7 @@ import os
 import re
 import socket
 
-from coordq.errors import InvalidFleetFile
+from coordq.errors import InvalidInput
 from coordq.fleet.fleet_file import FleetFile
 from coordq.fleet.fleet_file_fields import NAME_MAX
 from coordq.runtime import logs
@@ -24,9 +24,9 @@ def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
     """Run a fleet until it is told to end; returns the process's exit code.
 
     0: it ended in good order. 1: a group gave up, or processes had to be killed. Raises Conflict if
-    a fleet of this name is running, InvalidFleetFile for targets that do not exist, and the errors
-    of opening the engine (RedisUnreachable, ...). Must be called from the main thread, for the
-    signals.
+    a fleet of this name is running, InvalidInput (invalid-fleet-file) for targets that do not
+    exist, and the errors of opening the engine (RedisUnreachable, ...). Must be called from the
+    main thread, for the signals.
     """
     check_targets(fleet, shared)
     os.chdir(shared.folder)  # so that embedded://data is the same place for all workers
@@ -37,14 +37,15 @@ def run_fleet(fleet: FleetFile, shared: FleetSettings) -> int:
 
 
 def check_targets(fleet: FleetFile, shared: FleetSettings) -> None:
-    """Raise InvalidFleetFile if a target is a path that does not exist."""
+    """Raise InvalidInput (invalid-fleet-file) if a target is a path that does not exist."""
     for name, group in fleet.groups.items():
         for target in group.targets:
             path = target.partition(":")[0]
             if ("/" in path or path.endswith(".py")) and not (shared.folder / path).exists():
-                raise InvalidFleetFile(
+                raise InvalidInput(
                     f"[groups.{name}] targets = {target!r}: there is no such file or folder in "
                     f"{shared.folder}. Paths are relative to the fleet file.",
+                    code="invalid-fleet-file",
                     group=name,
                     target=target,
                 )

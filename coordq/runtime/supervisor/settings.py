@@ -63,7 +63,7 @@ class SupervisorSettings:
     """File descriptors of the spawner that started it, see `spawner_link.py`; empty without one."""
 
     def check(self) -> None:
-        """Raise InvalidOption or InvalidName for invalid settings."""
+        """Raise InvalidOption or InvalidInput (invalid-name) for invalid settings."""
         check_range("lease_s", self.lease_s, 0.5, 300)
         check_range("audit_every_s", self.audit_every_s, 0.1, 86_400)
         check_range("dead_retention_s", self.dead_retention_s, 0, 10 * _YEAR_S)

@@ -12,7 +12,8 @@ from coordq.runtime.worker.settings import unique_name
 def run_supervisor(settings: SupervisorSettings) -> int:
     """Run a supervisor until it is told to stop; returns the process's exit code, 0.
 
-    Raises InvalidOption, InvalidName, and the errors of opening the engine (RedisUnreachable, ...).
+    Raises InvalidOption, InvalidInput (invalid-name), and the errors of opening the engine
+    (RedisUnreachable, ...).
     Must be called from the main thread: it handles the signals TERM and INT. A second signal ends
     the process at once, with exit code 1.
     """

@@ -45,7 +45,7 @@ VOTERS_EVERY_S: Final = 5.0
 
 
 class StoreElection(LeaderElection):
-    """Campaigns for one supervisor in the store at `url`. Raises InvalidURL."""
+    """Campaigns for one supervisor in the store at `url`. Raises InvalidInput (invalid-url)."""
 
     def __init__(
         self,

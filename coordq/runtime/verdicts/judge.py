@@ -16,7 +16,7 @@ from coordq.consensus.byzantine.judge_machine import JudgeActions, JudgeMachine
 from coordq.consensus.byzantine.messages import decision_id_of, digest_of
 from coordq.consensus.byzantine.signing_key import SigningKey
 from coordq.engine.verdicts.judge_streams import CLOSE, OPEN, SIGNED, WORKERS, JudgeStreams
-from coordq.errors import CoordqError, InvalidDecision, JudgeNotFound
+from coordq.errors import CoordqError, InvalidInput, NotFound
 from coordq.runtime.verdicts.judge_handlers import JudgeHandlers
 from coordq.runtime.verdicts.judge_journal import JudgeJournal
 from coordq.runtime.verdicts.stream_loops import BatchSender, read_or_pause
@@ -43,7 +43,10 @@ class _OpenDecision:
 
 
 class Judge:
-    """Takes part in all decisions that name it. Raises JudgeNotFound if its key is not listed."""
+    """Takes part in all decisions that name it.
+
+    Raises NotFound (judge-not-found) if its key is not listed.
+    """
 
     def __init__(
         self,
@@ -57,9 +60,10 @@ class Judge:
     ) -> None:
         names = [one.name for one in judge_list.judges if one.public_key == key.public_key]
         if not names:
-            raise JudgeNotFound(
+            raise NotFound(
                 f"No judge of the group {judge_list.group!r} has the public key {key.public_key}. "
-                "Ask its operator to run `coordq judges admit`."
+                "Ask its operator to run `coordq judges admit`.",
+                code="judge-not-found",
             )
         self.name = names[0]
         self._key = key
@@ -154,12 +158,16 @@ class Judge:
     def _check_request(self, decision: Decision) -> None:
         now_ms = max(clock.now_ms(), self._journal.deleted_until_ms)
         if not now_ms < decision.expires_at_ms <= now_ms + EXPIRY_MAX_MS:
-            raise InvalidDecision(
+            raise InvalidInput(
                 f"Task {decision.request_id} has expired, or does in more than a day. "
-                "If that happens often, check the clock of this machine."
+                "If that happens often, check the clock of this machine.",
+                code="invalid-decision",
             )
         if len(self._open) >= OPEN_MAX or self._open_bytes >= OPEN_BYTES_MAX:
-            raise InvalidDecision(f"Task {decision.request_id} waits: {len(self._open)} are open.")
+            raise InvalidInput(
+                f"Task {decision.request_id} waits: {len(self._open)} are open.",
+                code="invalid-decision",
+            )
 
     def _act(self, one: _OpenDecision, actions: JudgeActions) -> None:
         decision = one.machine.decision

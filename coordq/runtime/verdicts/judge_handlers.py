@@ -49,7 +49,7 @@ class JudgeHandlers:
         self._fits_hint: dict[str, Callable[[bytes], bool]] = {}
 
     async def boot(self) -> None:
-        """Checks the handlers and calls their boot hooks. Raises InvalidAgent."""
+        """Checks the handlers and calls their boot hooks. Raises InvalidInput (invalid-agent)."""
         await self._executor.boot()
         self._fits_hint = {task: _exact_fit_check(one) for task, one in self._judges.items()}
 

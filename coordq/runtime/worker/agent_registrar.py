@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import CoordqError, InvalidAgent
+from coordq.errors import CoordqError, InvalidInput, is_error
 from coordq.fleet.agents.agent_profile import AgentProfile, make_profile
 from coordq.fleet.agents.registry import clear_hosted_agents, set_hosted_agents
 from coordq.runtime.redis_outages import last_call
@@ -81,7 +81,9 @@ def _read_profiles(profiles: Iterable[Mapping[str, Any]]) -> Iterable[tuple[str,
         name, rest = str(profile["name"]), {k: v for k, v in profile.items() if k != "name"}
         try:
             yield name, make_profile(name, **rest)
-        except InvalidAgent as error:
+        except InvalidInput as error:
+            if not is_error(error, "invalid-agent"):
+                raise
             _log.error("an agent is registered without its invalid metadata: %s", error)
             yield (
                 name,

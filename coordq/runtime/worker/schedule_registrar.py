@@ -16,7 +16,7 @@ from coordq.client.operations import schedules
 from coordq.client.operations.operation import Operation
 from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import Conflict, CoordqError, InvalidInput, ScheduleNotFound
+from coordq.errors import Conflict, CoordqError, InvalidInput, suppress_errors
 from coordq.runtime.redis_outages import RefusalBackoff, last_call
 from coordq.work.schedules.schedule import read_schedule
 
@@ -105,7 +105,7 @@ class ScheduleRegistrar:
             if name in declared or agent not in tasks:
                 continue
             if task in tasks[agent]:
-                with suppress(ScheduleNotFound):
+                with suppress_errors("schedule-not-found"):
                     yield from schedules.delete_schedule(self._engine.shards, name)
                 _log.info("schedule %s is deleted: task %s no longer declares it", name, task)
             else:  # another worker may load more tasks of this agent

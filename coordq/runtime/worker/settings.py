@@ -87,7 +87,7 @@ class WorkerSettings:
             object.__setattr__(self, "lease_s", self.beat_s * LEASE_BEATS)
 
     def check(self, *, needs_targets: bool = True) -> None:
-        """Raise InvalidOption or InvalidName for invalid settings."""
+        """Raise InvalidOption or InvalidInput (invalid-name) for invalid settings."""
         if self.rq is not None:
             self.rq.check()
         elif needs_targets and not self.targets:

@@ -14,7 +14,8 @@ def run_worker(settings: WorkerSettings) -> int:
     """Run a worker until it is told to stop; returns the process's exit code.
 
     0: it ended in good order. 1: its targets cannot be loaded, or it had to be killed.
-    Raises InvalidOption, InvalidName, and the errors of opening the engine (RedisUnreachable, ...).
+    Raises InvalidOption, InvalidInput (invalid-name), and the errors of opening the engine
+    (RedisUnreachable, ...).
     Must be called from the main thread: it handles the signals TERM, INT, QUIT and USR1.
     """
     settings.check()

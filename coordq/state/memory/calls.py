@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Any, Final
 
 from coordq.engine.call import Call
-from coordq.errors import Conflict, CoordqError, InvalidOption, MemoryEntryNotFound, MemoryFull
+from coordq.errors import Conflict, CoordqError, InvalidOption, NotFound, Refused
 from coordq.ids import new_id
 from coordq.json_fields import read_json
 from coordq.state.memory import validation
@@ -74,10 +74,11 @@ def read_rows(rows: Sequence[Sequence[bytes]]) -> list[StoredEntry]:
     return read_each("memory entry", read_row, (row for row in rows if row[2]))
 
 
-def not_found(entry_id: str) -> MemoryEntryNotFound:
+def not_found(entry_id: str) -> NotFound:
     """The error for an id that no tier has."""
-    return MemoryEntryNotFound(
+    return NotFound(
         f"The memory has no entry {entry_id}. Check the id; or it was forgotten, or has expired.",
+        code="memory-entry-not-found",
         id=entry_id,
     )
 
@@ -90,7 +91,10 @@ def add(
     tier_max: int = TIER_MAX,
     bytes_max: int = BYTES_MAX,
 ) -> Call[AddedEntry]:
-    """Stores a `new_entry`. Raises MemoryFull, InvalidOption, MemoryEntryNotFound, Conflict."""
+    """Stores a `new_entry`.
+
+    Raises Refused (memory-full), InvalidOption, NotFound (memory-entry-not-found), Conflict.
+    """
 
     def read_reply(reply: list[Any]) -> AddedEntry:
         if reply[0] != b"ok":
@@ -126,18 +130,20 @@ def _refusal(reply: list[bytes], entry_id: str) -> CoordqError:
             option="tags",
         )
     advice = "give a shorter ttl" if detail == "hot" else "check that the cold store works"
-    return MemoryFull(
+    return Refused(
         f"The {detail} tier of the memory is full, and the entry was not stored. Forget entries, "
         f"or {advice}.",
+        code="memory-full",
         tier=detail,
     )
 
 
-def _over_share(subject: str, limit_bytes: int, tier: str) -> MemoryFull:
-    return MemoryFull(
+def _over_share(subject: str, limit_bytes: int, tier: str) -> Refused:
+    return Refused(
         f"{subject} not stored: the memory may use a quarter of Redis's maxmemory "
         f"({limit_bytes:,} bytes), so that tasks have room. Raise maxmemory, forget entries, or "
         "check that COORDQ_MEMORY_STORE names a cold store that works.",
+        code="memory-full",
         tier=tier,
     )
 
@@ -208,7 +214,7 @@ def use(
 
 
 def set_vectors(embedder: str, vectors: Mapping[str, bytes]) -> Call[None]:
-    """Stores the vectors of up to PAGE entries, by id. Raises MemoryFull."""
+    """Stores the vectors of up to PAGE entries, by id. Raises Refused (memory-full)."""
 
     def read_reply(exceeded: int) -> None:
         if exceeded:

@@ -111,7 +111,8 @@ def new_entry(
     """Checks the fields, and returns an entry that is not stored yet.
 
     Contents that differ only in case, white space or Unicode composition get the same id.
-    Raises InvalidMemoryEntry, InvalidOption, InvalidName, PayloadTooLarge.
+    Raises InvalidInput (invalid-memory-entry), InvalidOption, InvalidInput (invalid-name),
+    PayloadTooLarge.
     """
     validation.check_text("content", content)
     data_json = validation.encode_data(data)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, ClassVar, Final
 
-from coordq.errors import InvalidMemoryEntry
+from coordq.errors import InvalidInput
 from coordq.json_fields import JSONFields, parse_object, read_json
 from coordq.number_validation import is_number, is_whole
 from coordq.state.memory.entry import MemoryEntry
@@ -81,7 +81,7 @@ def _json_object(text: str) -> dict[str, Any]:
 
 
 def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
-    """Returns the data of a decision. Raises InvalidMemoryEntry."""
+    """Returns the data of a decision. Raises InvalidInput (invalid-memory-entry)."""
     listed: list[ExpertVote] = []
     if isinstance(votes, Mapping):
         if set(votes) - {"for", "against"} or not all(
@@ -93,8 +93,9 @@ def consensus_data(votes: object, rationale: object) -> dict[str, Any]:
         listed = sorted(map(_check_vote, one_or_many(votes)), key=lambda vote: vote.agent)
         for vote, following in pairwise(listed):
             if vote.agent == following.agent:
-                raise InvalidMemoryEntry(
+                raise InvalidInput(
                     f"{vote.agent!r} votes more than once: give one vote for each agent.",
+                    code="invalid-memory-entry",
                     field="votes",
                 )
         agreeing = sum(vote.agrees for vote in listed)
@@ -126,7 +127,10 @@ def _check_vote(given: Any) -> ExpertVote:
 def trace_fields(
     task_id: object, iterations: object, final_result: object, success: object, duration_ms: object
 ) -> tuple[str, dict[str, Any]]:
-    """Returns the content and the data of a refinement trace. Raises InvalidMemoryEntry."""
+    """Returns the content and the data of a refinement trace.
+
+    Raises InvalidInput (invalid-memory-entry).
+    """
     steps = list(iterations) if isinstance(iterations, list | tuple) else None
     count = iterations if steps is None else len(steps)
     if not is_whole(count, 0, COUNT_MAX):
@@ -150,5 +154,7 @@ def trace_fields(
     return f"Task {task_id} {outcome} after {count} {noun}: {summary[:SUMMARY_MAX]}", data
 
 
-def _invalid(field: str, value: object, advice: str) -> InvalidMemoryEntry:
-    return InvalidMemoryEntry(f"{field}={value!r:.80}: {advice}.", field=field)
+def _invalid(field: str, value: object, advice: str) -> InvalidInput:
+    return InvalidInput(
+        f"{field}={value!r:.80}: {advice}.", code="invalid-memory-entry", field=field
+    )

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final
 
-from coordq.errors import InvalidMemoryEntry, InvalidName, InvalidOption, InvalidTime
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.ids import is_id
 from coordq.names import check_name
 from coordq.number_validation import is_number
@@ -35,29 +35,39 @@ _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 
 
 def check_text(what: str, text: object, *, may_be_empty: bool = False) -> str:
-    """Returns valid Unicode text. Raises InvalidMemoryEntry."""
+    """Returns valid Unicode text. Raises InvalidInput (invalid-memory-entry)."""
     if not isinstance(text, str):
-        raise InvalidMemoryEntry(f"{what} is {type(text).__name__}: give text.", field=what)
+        raise InvalidInput(
+            f"{what} is {type(text).__name__}: give text.", code="invalid-memory-entry", field=what
+        )
     if not may_be_empty and not text.strip():
-        raise InvalidMemoryEntry(f"{what} is empty: give some text.", field=what)
+        raise InvalidInput(
+            f"{what} is empty: give some text.", code="invalid-memory-entry", field=what
+        )
     if _SURROGATE.search(text):
-        raise InvalidMemoryEntry(
-            f"{what} holds half a surrogate pair: give valid Unicode.", field=what
+        raise InvalidInput(
+            f"{what} holds half a surrogate pair: give valid Unicode.",
+            code="invalid-memory-entry",
+            field=what,
         )
     return text
 
 
 def check_id(entry_id: object) -> str:
-    """Returns the id of an entry. Raises InvalidName."""
+    """Returns the id of an entry. Raises InvalidInput (invalid-name)."""
     if not isinstance(entry_id, str) or not _ID.fullmatch(entry_id):
-        raise InvalidName(
-            f"{entry_id!r:.60} is not the id of a memory entry: give its 32 hexadecimal digits."
+        raise InvalidInput(
+            f"{entry_id!r:.60} is not the id of a memory entry: give its 32 hexadecimal digits.",
+            code="invalid-name",
         )
     return entry_id
 
 
 def check_forgettable_id(entry_id: object) -> str:
-    """Returns the id of an entry, or of a task as past work shows it. Raises InvalidName."""
+    """Returns the id of an entry, or of a task as past work shows it.
+
+    Raises InvalidInput (invalid-name).
+    """
     return entry_id if isinstance(entry_id, str) and is_id(entry_id) else check_id(entry_id)
 
 
@@ -79,7 +89,7 @@ def check_fraction(option: str, value: object) -> float:
 
 
 def check_scope(scope: object) -> str:
-    """Returns a scope. Raises InvalidOption, InvalidName."""
+    """Returns a scope. Raises InvalidOption, InvalidInput (invalid-name)."""
     if not isinstance(scope, str) or not (scope == GLOBAL or scope.startswith(("team:", "agent:"))):
         raise InvalidOption(
             f"scope={scope!r:.60}: use 'global', 'team:<name>' or 'agent:<name>'.", option="scope"
@@ -118,29 +128,45 @@ def check_tags(tags: object) -> tuple[str, ...]:
 
 
 def ttl_ms(ttl: object, entry_type: str) -> int:
-    """Returns a time to live in milliseconds, or 0 for none. Raises InvalidTime."""
+    """Returns a time to live in milliseconds, or 0 for none.
+
+    Raises InvalidOption (invalid-time).
+    """
     if ttl is None:
         return WORKING_TTL_S * 1000 if entry_type == "working" else 0
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if not is_number(seconds, 0.001, TTL_MAX_S):
-        raise InvalidTime(f"ttl={ttl!r:.60}: give seconds, from 0.001 to a year.", option="ttl")
+        raise InvalidOption(
+            f"ttl={ttl!r:.60}: give seconds, from 0.001 to a year.",
+            code="invalid-time",
+            option="ttl",
+        )
     return round(seconds * 1000)
 
 
 def encode_data(data: object) -> str:
-    """Returns the data of an entry as JSON with sorted keys. Raises InvalidMemoryEntry."""
+    """Returns the data of an entry as JSON with sorted keys.
+
+    Raises InvalidInput (invalid-memory-entry).
+    """
     if data is None:
         return "{}"
     if not isinstance(data, Mapping):
-        raise InvalidMemoryEntry(f"data is {type(data).__name__}: give a dict.", field="data")
+        raise InvalidInput(
+            f"data is {type(data).__name__}: give a dict.",
+            code="invalid-memory-entry",
+            field="data",
+        )
     try:
         _check_nested(dict(data), DEPTH_MAX)
         text = json.dumps(
             dict(data), ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")
         )
     except (TypeError, ValueError) as error:
-        raise InvalidMemoryEntry(
-            f"The data of the entry is not JSON ({error}). Convert it first.", field="data"
+        raise InvalidInput(
+            f"The data of the entry is not JSON ({error}). Convert it first.",
+            code="invalid-memory-entry",
+            field="data",
         ) from None
     return check_text("data", text)
 

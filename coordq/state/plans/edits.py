@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from pydantic_core import from_json
 
-from coordq.errors import InvalidPlanEdit
+from coordq.errors import InvalidInput
 from coordq.names import KEY_MAX, NAME, check_name
 from coordq.number_validation import is_number
 from coordq.stored_data import has_shape
@@ -129,7 +129,7 @@ FIELD_RULES: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
 
 
 def check_write(write: FieldWrite) -> FieldWrite:
-    """Returns `write` if it is valid. Raises InvalidPlanEdit or InvalidName."""
+    """Returns `write` if it is valid. Raises InvalidInput (invalid-plan-edit, invalid-name)."""
     item, field, action, value, _ = write
     is_plain = type(value) is str and value.isascii() and action == "set" and field in FIELD_RULES
     if is_plain and NAME.match(item) and FIELD_RULES[field][0](value):
@@ -148,14 +148,17 @@ def check_write(write: FieldWrite) -> FieldWrite:
     return write
 
 
-def invalid(item: str, field: str, value: object, wanted: str) -> InvalidPlanEdit:
+def invalid(item: str, field: str, value: object, wanted: str) -> InvalidInput:
     """The error for a value that a field cannot take."""
     try:
         shown = repr(value)
     except (ValueError, RecursionError):
         shown = f"this {type(value).__name__}"
-    return InvalidPlanEdit(
-        f"{field!r:.60} of {item!r} cannot take {shown:.60}: give {wanted}.", item=item, field=field
+    return InvalidInput(
+        f"{field!r:.60} of {item!r} cannot take {shown:.60}: give {wanted}.",
+        code="invalid-plan-edit",
+        item=item,
+        field=field,
     )
 
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any, Final, Generic, Never, TypeVar
 
 from coordq.durations import parse_duration
-from coordq.errors import InvalidPlanEdit
+from coordq.errors import InvalidInput
 from coordq.names import check_name
 from coordq.state.plans.conflicts import read_hash
 from coordq.state.plans.edits import FIELD_RULES, FieldWrite, invalid
@@ -52,7 +52,7 @@ class _ItemField(Generic[T]):
 
 
 class PlanItem(StateHandle):
-    """Its attributes give the current values. After its removal, edits raise PlanItemNotFound."""
+    """Its attributes give the current values. After its removal, edits raise NotFound."""
 
     title = _ItemField("")
     description = _ItemField("")
@@ -101,7 +101,7 @@ class PlanItem(StateHandle):
         return SharedMap(self._replica, self._name)
 
     def counter(self, name: str) -> SharedCounter:
-        """A counter of this item. Raises InvalidName."""
+        """A counter of this item. Raises InvalidInput (invalid-name)."""
         return SharedCounter(self._replica, self._name, f"counters.{check_name('counter', name)}")
 
     @property
@@ -127,7 +127,8 @@ class PlanItem(StateHandle):
         None restores the default. description: only the words that differ are edited. labels: all
         that it should have. fields: free fields to set. reads: the items (`"design"`) or fields
         (`"design/status"`) that the item is based on; it is `stale` once they change, until reads
-        are declared again. Raises InvalidPlanEdit, PlanItemNotFound or PayloadTooLarge (256 KiB).
+        are declared again. Raises InvalidInput (invalid-plan-edit), NotFound (plan-item-not-found)
+        or PayloadTooLarge (256 KiB).
         """
         with self._state(to_edit=True) as state:
             self._replica.edit(list(item_writes(self._replica.generation, state, values)))
@@ -179,8 +180,9 @@ def item_writes(
             yield from _read_writes(generation, state, _texts(item, field, value))
         else:
             hint = did_you_mean(field, (*_FIELDS, "fields", "reads")) or "."
-            raise InvalidPlanEdit(
+            raise InvalidInput(
                 f"Items have no field {field!r:.60}{hint} Put your own in fields={{...}}.",
+                code="invalid-plan-edit",
                 item=item,
                 field=field,
             )

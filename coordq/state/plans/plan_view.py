@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from coordq.causal_clock import CausalRelation
-from coordq.errors import InvalidInput, InvalidPlanEdit, InvalidTime
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.names import check_name
 from coordq.number_validation import is_number
 from coordq.state.plans.edits import FieldWrite
@@ -32,15 +32,16 @@ class PlanView:
     def add(self, item: str, /, **values: Any) -> PlanItem:
         """Adds an item; `PlanItem.update` describes the values and their errors.
 
-        Concurrent adds of one id give one item, with the fields of all. Raises InvalidName,
-        or InvalidPlanEdit if the plan has the item already.
+        Concurrent adds of one id give one item, with the fields of all. Raises InvalidInput
+        (invalid-name), or InvalidInput (invalid-plan-edit) if the plan has the item already.
         """
         with self._replica.lock:
             generation = self._replica.generation
             state = generation.item(check_name("item", item))
             if state.exists:
-                raise InvalidPlanEdit(
+                raise InvalidInput(
                     f"The plan has an item {item!r} already. Use plan[{item!r}].update(...).",
+                    code="invalid-plan-edit",
                     item=item,
                 )
             writes = item_writes(generation, state, {"description": "", **values})
@@ -48,7 +49,10 @@ class PlanView:
             return PlanItem(self._replica, item)
 
     def remove(self, item: str | PlanItem) -> None:
-        """Removes an item; concurrent edits of it become conflicts. Raises PlanItemNotFound."""
+        """Removes an item; concurrent edits of it become conflicts.
+
+        Raises NotFound (plan-item-not-found).
+        """
         with self._replica.lock:
             self._replica.edit([FieldWrite(self[item].id, "exists", "unset")])
 
@@ -93,7 +97,7 @@ class PlanView:
         """The changes of an item, or of a shared value such as `map/settings`, oldest first.
 
         Of the time before the last trim, it has the latest 20 and the last write of each field.
-        Raises PlanItemNotFound.
+        Raises NotFound (plan-item-not-found).
         """
         item = item_id(item)
         with self._replica.lock:
@@ -105,12 +109,16 @@ class PlanView:
         """A read-only plan with the edits made up to a time, and all that their writers had seen.
 
         time: an aware datetime or seconds since 1970, such as `change.at_ms / 1000`.
-        Raises InvalidTime, or LogTrimmed for a time before the last trim.
+        Raises InvalidOption (invalid-time), or NotFound (log-trimmed) for a time before the last
+        trim.
         """
         if isinstance(time, datetime) and time.tzinfo is not None:
             time = time.timestamp()
         if not is_number(time, 0, 2**33):
-            raise InvalidTime(f"at({time!r:.60}): give an aware datetime or seconds since 1970.")
+            raise InvalidOption(
+                f"at({time!r:.60}): give an aware datetime or seconds since 1970.",
+                code="invalid-time",
+            )
         return PlanView(self._replica.at(round(time * 1000)))
 
     def conflicts(self) -> list[PlanConflict]:
@@ -136,19 +144,19 @@ class PlanView:
             return self._replica.generation.compare(one.edit, other.edit)
 
     def register(self, name: str) -> SharedRegister:
-        """A single value beside the items. Raises InvalidName."""
+        """A single value beside the items. Raises InvalidInput (invalid-name)."""
         return SharedRegister(self._replica, _shared("register", name), "fields.value")
 
     def map(self, name: str) -> SharedMap:
-        """A map beside the items. Raises InvalidName."""
+        """A map beside the items. Raises InvalidInput (invalid-name)."""
         return SharedMap(self._replica, _shared("map", name))
 
     def set(self, name: str) -> SharedSet:
-        """An add-wins set beside the items. Raises InvalidName."""
+        """An add-wins set beside the items. Raises InvalidInput (invalid-name)."""
         return SharedSet(self._replica, _shared("set", name))
 
     def counter(self, name: str) -> SharedCounter:
-        """A counter beside the items. Raises InvalidName."""
+        """A counter beside the items. Raises InvalidInput (invalid-name)."""
         return SharedCounter(self._replica, _shared("counter", name), "counters.value")
 
 

@@ -10,7 +10,7 @@ from copy import deepcopy
 from itertools import count
 from typing import Final, NamedTuple
 
-from coordq.errors import InvalidPlanEdit, LogTrimmed, PayloadTooLarge, Refused, UnrecognizedData
+from coordq.errors import InvalidInput, NotFound, PayloadTooLarge, Refused, UnrecognizedData
 from coordq.names import check_name
 from coordq.state.plans.conflicts import LostWrites, stale_reads
 from coordq.state.plans.edits import (
@@ -175,7 +175,9 @@ class Replica:
         """Makes all writes as one edit, or none. Writes that change nothing are left out."""
         with self.lock:
             if self.read_only:
-                raise InvalidPlanEdit(f"This plan cannot be edited: {self.read_only}.")
+                raise InvalidInput(
+                    f"This plan cannot be edited: {self.read_only}.", code="invalid-plan-edit"
+                )
             states = self.generation.item
             checked = ((states(write.item), write) for write in map(check_write, writes))
             writes = [write for state, write in checked if not (state.exists and state.has(write))]
@@ -391,13 +393,17 @@ class Replica:
         return [] if due else self._titles.hints()
 
     def at(self, at_ms: int) -> Replica:
-        """A read-only copy with the edits up to a time. Raises LogTrimmed before the last trim."""
+        """A read-only copy with the edits up to a time.
+
+        Raises NotFound (log-trimmed) before the last trim.
+        """
         with self.lock:
             base = self.generation.base
             if at_ms < base.at_ms:
-                raise LogTrimmed(
+                raise NotFound(
                     f"The history of this plan was trimmed: ask for {base.at_ms / 1000} seconds "
                     f"since 1970 or later, not for {at_ms / 1000}.",
+                    code="log-trimmed",
                     oldest_ms=base.at_ms,
                 )
             past = Replica(me=self.me, peer=0, now_ms=self._now_ms, window_ms=self._window_ms)

@@ -12,7 +12,7 @@ from difflib import SequenceMatcher
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from coordq.errors import PlanItemNotFound
+from coordq.errors import NotFound
 from coordq.names import KEY_MAX
 from coordq.number_validation import is_whole
 from coordq.state.plans.edits import FieldWrite, invalid
@@ -41,11 +41,12 @@ class ReplicaProtocol(Protocol):
     def at(self, at_ms: int) -> ReplicaProtocol: ...
 
 
-def item_not_found(item: object) -> PlanItemNotFound:
+def item_not_found(item: object) -> NotFound:
     """The error for an id that is not in the plan."""
-    return PlanItemNotFound(
+    return NotFound(
         f"The plan has no item {item!r:.110}: the id is wrong, or the item was removed. "
         "If another agent has just added it, call sync() first.",
+        code="plan-item-not-found",
         item=item,
     )
 
@@ -81,7 +82,7 @@ class SharedRegister(StateHandle):
         return self._read(self._field, default)
 
     def set(self, value: Any) -> None:
-        """Replaces the value. Raises InvalidPlanEdit unless it is JSON."""
+        """Replaces the value. Raises InvalidInput (invalid-plan-edit) unless it is JSON."""
         self._write(self._field, "set", value)
 
     def __repr__(self) -> str:
@@ -98,7 +99,7 @@ class SharedCounter(StateHandle):
         return total
 
     def add(self, amount: float = 1) -> None:
-        """Adds a number, which may be negative. Raises InvalidPlanEdit."""
+        """Adds a number, which may be negative. Raises InvalidInput (invalid-plan-edit)."""
         self._write(self._field, "increment", amount)
 
     def __repr__(self) -> str:
@@ -106,7 +107,7 @@ class SharedCounter(StateHandle):
 
 
 def free_field(item: str, key: object) -> str:
-    """The field for a key of a map. Raises InvalidPlanEdit."""
+    """The field for a key of a map. Raises InvalidInput (invalid-plan-edit)."""
     if not isinstance(key, str) or not 1 <= len(key) <= KEY_MAX:
         raise invalid(item, "fields", key, f"a key of 1 to {KEY_MAX} characters")
     return f"fields.{key}"
@@ -163,7 +164,10 @@ class SharedSet(StateHandle, MutableSet[str]):
     """Texts of 1 to 200 characters, sorted. An addition wins over a concurrent removal."""
 
     def add(self, value: str) -> None:
-        """Adds an element; that is an edit even if it is there. Raises InvalidPlanEdit."""
+        """Adds an element; that is an edit even if it is there.
+
+        Raises InvalidInput (invalid-plan-edit).
+        """
         with self._state(to_edit=True) as state:
             self._replica.edit([label_write(state, "add", value)])
 
@@ -196,7 +200,7 @@ class SharedSet(StateHandle, MutableSet[str]):
 class SharedText(StateHandle):
     """Text in which concurrent edits all survive. Positions count as in Python's `str`.
 
-    Edits raise InvalidPlanEdit for a position outside the text.
+    Edits raise InvalidInput (invalid-plan-edit) for a position outside the text.
     """
 
     def insert(self, position: int, text: str) -> None:

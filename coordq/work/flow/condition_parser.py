@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, NoReturn
 
-from coordq.errors import InvalidCondition
+from coordq.errors import InvalidFlow
 from coordq.number_validation import is_number, is_whole
 
 TEXT_MAX: Final = 1000
@@ -85,7 +85,10 @@ class Condition:
 
 
 def all_of(conditions: Iterable[Condition]) -> Condition:
-    """The condition that all of these hold. Raises InvalidCondition if it becomes too long."""
+    """The condition that all of these hold.
+
+    Raises InvalidFlow (invalid-condition) if it becomes too long.
+    """
     parts = list(conditions)
     if len(parts) == 1:
         return parts[0]
@@ -94,7 +97,7 @@ def all_of(conditions: Iterable[Condition]) -> Condition:
 
 
 def parse(text: object) -> Condition:
-    """Parse a condition. Raises InvalidCondition with the place of the mistake."""
+    """Parse a condition. Raises InvalidFlow (invalid-condition) with the place of the mistake."""
     if not isinstance(text, str):
         kind = type(text).__name__
         _refuse(text, 0, f"it is {kind}, not text: write something like 'score > 0.8'")
@@ -126,7 +129,9 @@ def _depth(tree: Any) -> int:
 def _refuse(text: Any, at: int, why: str) -> NoReturn:
     shown = repr(text) if len(repr(text)) <= 2 * SHOWN_MAX else f"{repr(text)[: 2 * SHOWN_MAX]}..."
     where = f", at character {at + 1}" if at else ""
-    raise InvalidCondition(f"condition {shown}{where}: {why}.", condition=text, at=at)
+    raise InvalidFlow(
+        f"condition {shown}{where}: {why}.", code="invalid-condition", condition=text, at=at
+    )
 
 
 class _ConditionParser:

@@ -44,7 +44,7 @@ class EdgeBuilder:
     def build(self, inputs: Mapping[str, Value]) -> dict[Step, EdgeSpec]:
         """The edges from all parents: those in `after`, and the steps that inputs come from.
 
-        Raises InvalidFlow, InvalidCondition.
+        Raises InvalidFlow.
         """
         self._check_choices(self.options.on, self.options.if_failed)
         for link in links(self.flow, self.key, self.options.after):
@@ -180,7 +180,10 @@ def check_owner(flow: FlowProtocol, key: str, step: Step) -> None:
 
 
 def check_key(flow: str, key: object) -> str:
-    """Return `key` if it is a valid key of a step. Raises InvalidName, InvalidFlow."""
+    """Return `key` if it is a valid key of a step.
+
+    Raises InvalidInput (invalid-name), InvalidFlow.
+    """
     if not isinstance(key, str):
         refuse(flow, "", f"key={key!r:.60} is not text")
     return check_name("key", key)

@@ -55,7 +55,7 @@ class Flow(FlowMetadata, FlowBase):
     description, labels: texts for people.
     options: defaults for all tasks, as in coordq.TaskOptions.
 
-    Raises InvalidName, InvalidFlow, InvalidOption, InvalidTime.
+    Raises InvalidInput (invalid-name), InvalidFlow, InvalidOption.
     """
 
     ERROR = ERROR
@@ -103,7 +103,7 @@ class Flow(FlowMetadata, FlowBase):
         delay: seconds between the end of the parents and the start.
         options: as in coordq.TaskOptions.
 
-        Raises InvalidFlow, InvalidCondition, InvalidArguments, InvalidOption, InvalidName.
+        Raises InvalidFlow, InvalidArguments, InvalidOption, InvalidInput (invalid-name).
         """
         edge_options = pop_edge_options(options)
         checked = self._tasks.check(self._label(key, task), task, args, options)
@@ -269,7 +269,7 @@ class Flow(FlowMetadata, FlowBase):
         if_failed: str = "fail",
         when: Condition | str | None = None,
     ) -> None:
-        """Add a parent to a step. Raises InvalidFlow, InvalidCondition."""
+        """Add a parent to a step. Raises InvalidFlow."""
         check_owner(self, self.name, child)
         link = Link(parent, on, if_failed if on == "success" else None, when)
         new = EdgeBuilder(self, child.key, EdgeOptions(after=link)).build({})

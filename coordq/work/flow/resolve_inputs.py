@@ -33,15 +33,11 @@ Records = Mapping[str, bytes | None]
 Plan = Generator[Collection[str], Records, bytes]
 
 
-class InputNotFound(InvalidArguments):
-    """The task whose result is an input was deleted. Facts: id."""
-
-
 def resolve(args: bytes) -> Plan:
     """Arguments with the values of all inputs.
 
     Yields ids of tasks, and expects their records, or None for a task that does not exist. Raises
-    InputNotFound, and InvalidArguments as `result_refs.open_all`.
+    InvalidArguments (input-not-found), and InvalidArguments as `result_refs.open_all`.
     """
     given = read_json(args)
     if not isinstance(given, dict) or FROM not in given:
@@ -52,7 +48,9 @@ def resolve(args: bytes) -> Plan:
         if item_ids:
             found |= yield from resolve_outcomes(item_ids)
     except TaskNotFound as error:
-        raise InputNotFound(f"An input is gone: {error}", **error.facts) from error
+        raise InvalidArguments(
+            f"An input is gone: {error}", code="input-not-found", **error.facts
+        ) from error
     return _dump(fill(given, found))
 
 

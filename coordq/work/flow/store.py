@@ -8,15 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordq.engine.call import Call
-from coordq.errors import (
-    Conflict,
-    DependencyCycle,
-    DuplicateTask,
-    FlowEnded,
-    FlowNotFound,
-    StaleClaim,
-    TaskNotFound,
-)
+from coordq.errors import Conflict, DuplicateTask, FlowNotFound, Refused, StaleClaim, TaskNotFound
 from coordq.ids import new_id, shard_of
 from coordq.work.enqueue import TaskRequest
 from coordq.work.flow.encoding import PAGE_STEPS_MAX, FlowEncoder, StagedAddition, encode_addition
@@ -81,8 +73,8 @@ def add_tasks(
     edges: edges into tasks that still wait, each with its child. added_by: `id|fence` of the task
     that adds them.
 
-    The replies raise FlowNotFound, FlowEnded, StaleClaim, TaskNotFound (for a parent), Conflict
-    (for a child that has started) and DependencyCycle.
+    The replies raise FlowNotFound, Refused (flow-ended), StaleClaim, TaskNotFound (for a parent),
+    Conflict (for a child that has started) and Refused (dependency-cycle).
     """
     staging_id = ""
     if len(steps) > PAGE_STEPS_MAX:
@@ -155,8 +147,9 @@ def _check_addition(reply: Any, flow_id: str) -> None:
         case "missing":
             raise not_found(flow_id)
         case "ended":
-            raise FlowEnded(
+            raise Refused(
                 f"Flow {flow_id} is {facts[0]}: tasks cannot be added any more.",
+                code="flow-ended",
                 id=flow_id,
                 state=facts[0],
             )
@@ -181,8 +174,9 @@ def _check_addition(reply: Any, flow_id: str) -> None:
                 state=state,
             )
     shown = facts if len(facts) <= SHOWN_MAX else [*facts[: SHOWN_MAX - 1], "...", facts[-1]]
-    raise DependencyCycle(
+    raise Refused(
         f"Tasks would wait for each other: {' for '.join(shown)}. Leave out one of these edges.",
+        code="dependency-cycle",
         path=facts,
     )
 
@@ -211,7 +205,7 @@ def cancel(
 ) -> Call[PageResult]:
     """Cancel a page of the tasks of a flow; repeat it until there are no more.
 
-    The reply raises FlowNotFound, FlowEnded.
+    The reply raises FlowNotFound, Refused (flow-ended).
     """
 
     def read(reply: Any) -> PageResult:
@@ -222,7 +216,12 @@ def cancel(
                 return PageResult(more=False, left=int(reply[1]))
             case b"ended":
                 state = reply[1].decode()
-                raise FlowEnded(f"Flow {flow_id} is {state} already.", id=flow_id, state=state)
+                raise Refused(
+                    f"Flow {flow_id} is {state} already.",
+                    code="flow-ended",
+                    id=flow_id,
+                    state=state,
+                )
         raise not_found(flow_id)
 
     args = (flow_id, offset, limit, reason[:200])

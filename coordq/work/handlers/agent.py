@@ -6,8 +6,8 @@
     async def fetch(ctx: Context, url: str, depth: int = 1) -> Page: ...
 
 An `async def` handler runs on the event loop, a `def` handler in a thread. Mistakes raise
-InvalidAgent when the module is imported, not when the first task arrives. Only type hints are
-checked when a worker starts, since they may name something that is defined further down.
+InvalidInput (invalid-agent) when the module is imported, not when the first task arrives. Only type
+hints are checked when a worker starts, since they may name something that is defined further down.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from datetime import timedelta
 from types import FrameType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar, overload
 
-from coordq.errors import InvalidAgent, InvalidInput
+from coordq.errors import InvalidInput
 from coordq.names import check_name
 from coordq.work.handlers.agent_metadata import make_agent_metadata
 from coordq.work.handlers.backoff import Backoff
@@ -58,7 +58,7 @@ class Agent:
     middleware: hooks around every task, outermost first.
     dependencies: `Depends(...)` that are opened around every task, without being passed to it.
 
-    Raises InvalidAgent.
+    Raises InvalidInput (invalid-agent).
     """
 
     def __init__(
@@ -89,7 +89,9 @@ class Agent:
         )
         self.persona = self.metadata.persona_definition
         if not isinstance(breaker, bool):
-            raise InvalidAgent(f"agent {name!r}: breaker={breaker!r:.80}: use True or False.")
+            raise InvalidInput(
+                f"agent {name!r}: breaker={breaker!r:.80}: use True or False.", code="invalid-agent"
+            )
         self.breaker = breaker
         self.middleware = _check_list(name, "middleware", middleware)
         self.hooks = Hooks(self.middleware)
@@ -104,7 +106,9 @@ class Agent:
         """The schedules that its tasks declare, by name."""
         for dependency in self.dependencies:
             if not isinstance(dependency, Dependency):
-                raise InvalidAgent(f"agent {name!r}: {dependency!r} is not a Depends(...).")
+                raise InvalidInput(
+                    f"agent {name!r}: {dependency!r} is not a Depends(...).", code="invalid-agent"
+                )
 
     @overload
     def task(
@@ -167,11 +171,11 @@ class Agent:
         no_retry_on: these exceptions make a dead letter at once.
         validate_by: a role. A result counts only if an agent with this role accepts it: its task
             `validate(task, args, result)` returns true, false, or {"ok": ..., "note": ...}.
-            Otherwise the attempt fails with ResultRejected.
+            Otherwise the attempt fails with CoordqError (result-rejected).
         options: as in coordq.TaskOptions (queue, priority, timeout, max_attempts, backoff, ...);
             those of a producer override them.
 
-        Raises InvalidAgent.
+        Raises InvalidInput (invalid-agent).
         """
 
         def define(fn: Any) -> TaskFunction[Any, Any]:
@@ -200,9 +204,10 @@ class Agent:
     def _refuse_single_task_options(self, options: Mapping[str, Any]) -> None:
         for option in _NOT_ALLOWED:
             if option in options:
-                raise InvalidAgent(
+                raise InvalidInput(
                     f"agent {self.name!r}: {option}= belongs to a single task:"
-                    f" pass it when you enqueue, with .options({option}=...)."
+                    f" pass it when you enqueue, with .options({option}=...).",
+                    code="invalid-agent",
                 )
 
     def _add_task(self, task: TaskFunction[Any, Any], schedule: object) -> TaskFunction[Any, Any]:
@@ -215,7 +220,9 @@ class Agent:
         try:
             return make()
         except InvalidInput as error:
-            raise InvalidAgent(f"agent {self.name!r}, task {task!r}: {error}", task=task) from error
+            raise InvalidInput(
+                f"agent {self.name!r}, task {task!r}: {error}", code="invalid-agent", task=task
+            ) from error
 
     def judge(self, task: str, /, *, timeout: float | timedelta = 0) -> Callable[[F], F]:
         """Judge another agent's answer to a task with `Quorum(agree="judge")`.
@@ -230,24 +237,31 @@ class Agent:
         task: the name of a task that this agent has defined before.
         timeout: seconds after which the answer counts as rejected; 0: none.
 
-        Returns the function unchanged. Raises InvalidAgent.
+        Returns the function unchanged. Raises InvalidInput (invalid-agent).
         """
         where, frame = f"agent {self.name!r}", inspect.currentframe()
         if not isinstance(task, str) or task not in self.handlers:
-            raise InvalidAgent(
+            raise InvalidInput(
                 f"{where} has no task {task!r:.80} to judge: define it first, since every judge "
-                'may have to answer, and name it as in @agent.judge("review").'
+                'may have to answer, and name it as in @agent.judge("review").',
+                code="invalid-agent",
             )
         if "answer" in inspect.signature(self.handlers[task].fn).parameters:
-            raise InvalidAgent(f"{where}: rename the parameter `answer` of task {task!r}.")
+            raise InvalidInput(
+                f"{where}: rename the parameter `answer` of task {task!r}.", code="invalid-agent"
+            )
         options = self._check_options(task, lambda: DEFAULTS.merge(timeout=timeout))
 
         def define(fn: F) -> F:
             _check_function(self, fn, "judge handler")
             if task in self.judge_handlers:
-                raise InvalidAgent(f"{where} has a judge handler for {task!r} already.")
+                raise InvalidInput(
+                    f"{where} has a judge handler for {task!r} already.", code="invalid-agent"
+                )
             if "answer" not in inspect.signature(fn).parameters:
-                raise InvalidAgent(f"{where}: {fn.__name__!r} needs a parameter `answer`.")
+                raise InvalidInput(
+                    f"{where}: {fn.__name__!r} needs a parameter `answer`.", code="invalid-agent"
+                )
             names = _local_names(fn, frame, bare=False)
             self.judge_handlers[task] = Handler(
                 self, fn, name=f"@judge.{task}", options=options, names=names
@@ -289,7 +303,7 @@ class Agent:
             group, or else 9; in a mailbox 5.
         timeout: of one run, in seconds; 0: none. backoff, retry_on, no_retry_on: as for a task.
 
-        Returns the function unchanged. Raises InvalidAgent.
+        Returns the function unchanged. Raises InvalidInput (invalid-agent).
         """
         frame = inspect.currentframe()
         source = {"patterns": pattern, "kind": kind, "group": group, "fanout": fanout}
@@ -312,17 +326,23 @@ class Agent:
             return fn
 
         if callable(pattern):
-            raise InvalidAgent(f"agent {self.name!r}: write @agent.on() with parentheses.")
+            raise InvalidInput(
+                f"agent {self.name!r}: write @agent.on() with parentheses.", code="invalid-agent"
+            )
         return define
 
     def _add_listener(self, new: Listener) -> None:
         if new.name in self.listeners:
-            raise InvalidAgent(f"agent {self.name!r} has a listener {new.fn.__name__!r} already.")
+            raise InvalidInput(
+                f"agent {self.name!r} has a listener {new.fn.__name__!r} already.",
+                code="invalid-agent",
+            )
         for other in self.listeners.values():
             if new.reads_mailbox and other.reads_mailbox and other.kind == new.kind:
                 kind = f"kind {new.kind!r}" if new.kind else "any kind"
-                raise InvalidAgent(
-                    f"agent {self.name!r}: {other.fn.__name__!r} is for messages of {kind} already."
+                raise InvalidInput(
+                    f"agent {self.name!r}: {other.fn.__name__!r} is for messages of {kind} already.",
+                    code="invalid-agent",
                 )
         self.listeners[new.name] = new
 
@@ -332,7 +352,10 @@ class Agent:
         return (*self.handlers.values(), *self.listeners.values())
 
     def prepare(self) -> None:
-        """Compile all type hints now. Raises InvalidAgent for one that cannot be used."""
+        """Compile all type hints now.
+
+        Raises InvalidInput (invalid-agent) for one that cannot be used.
+        """
         for handler in self.handlers_and_listeners:
             handler.prepare()
         for schedule in self.schedules.values():
@@ -346,20 +369,23 @@ def _check_name(kind: str, text: object) -> str:
     try:
         return check_name(kind, text)
     except InvalidInput as error:
-        raise InvalidAgent(str(error), name=text) from error
+        raise InvalidInput(str(error), code="invalid-agent", name=text) from error
 
 
 def _check_capabilities(agent: str, given: Any) -> frozenset[str]:
     if isinstance(given, str) or not isinstance(given, Collection):
-        raise InvalidAgent(
-            f"agent {agent!r}: capabilities={given!r} is not a set of names, such as {{'http'}}."
+        raise InvalidInput(
+            f"agent {agent!r}: capabilities={given!r} is not a set of names, such as {{'http'}}.",
+            code="invalid-agent",
         )
     return frozenset(_check_name("capability", one) for one in given)
 
 
 def _check_list(agent: str, what: str, given: Any) -> tuple[Any, ...]:
     if isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable):
-        raise InvalidAgent(f"agent {agent!r}: {what}={given!r} is not a list.")
+        raise InvalidInput(
+            f"agent {agent!r}: {what}={given!r} is not a list.", code="invalid-agent"
+        )
     return tuple(given)
 
 
@@ -367,26 +393,30 @@ def _check_task(agent: Agent, fn: Any, given: str | None) -> str:
     """Check a function and its name, and return the name."""
     where = f"agent {agent.name!r}"
     if isinstance(fn, TaskFunction):
-        raise InvalidAgent(f"{where}: {fn.name!r} is a task already.")
+        raise InvalidInput(f"{where}: {fn.name!r} is a task already.", code="invalid-agent")
     _check_function(agent, fn, "task")
     name = _check_name("task", fn.__name__ if given is None else given)
     if name in agent.handlers:
-        raise InvalidAgent(f"{where} has a task {name!r} already.", task=name)
+        raise InvalidInput(f"{where} has a task {name!r} already.", code="invalid-agent", task=name)
     return name
 
 
 def _check_function(agent: Agent, fn: Any, what: str) -> None:
     where = f"agent {agent.name!r}"
     if not inspect.isfunction(fn):
-        raise InvalidAgent(
-            f"{where}: a {what} must be a function made with def or async def, not {fn!r:.80}."
+        raise InvalidInput(
+            f"{where}: a {what} must be a function made with def or async def, not {fn!r:.80}.",
+            code="invalid-agent",
         )
     if fn.__name__ == "<lambda>":
-        raise InvalidAgent(f"{where}: a lambda cannot be a {what}: give it a name with def.")
+        raise InvalidInput(
+            f"{where}: a lambda cannot be a {what}: give it a name with def.", code="invalid-agent"
+        )
     if inspect.isgeneratorfunction(fn) or inspect.isasyncgenfunction(fn):
-        raise InvalidAgent(
+        raise InvalidInput(
             f"{where}: {fn.__name__!r} yields, but a {what} returns one result: collect them, or"
-            " report on the way with ctx.progress and ctx.log."
+            " report on the way with ctx.progress and ctx.log.",
+            code="invalid-agent",
         )
 
 
@@ -396,11 +426,16 @@ def _check_validator(agent: Agent, task: str, role: Any, *, batched: bool) -> st
         return ""
     checked = _check_name("role", role)
     if batched:
-        raise InvalidAgent(f"task {task!r}: results of a batch cannot be validated.", task=task)
+        raise InvalidInput(
+            f"task {task!r}: results of a batch cannot be validated.",
+            code="invalid-agent",
+            task=task,
+        )
     if checked == agent.role or task == "validate":
-        raise InvalidAgent(
+        raise InvalidInput(
             f"agent {agent.name!r}, task {task!r}: an agent cannot validate its own results: "
             "validate_by must be a role that this agent does not have.",
+            code="invalid-agent",
             task=task,
         )
     return checked
@@ -408,14 +443,16 @@ def _check_validator(agent: Agent, task: str, role: Any, *, batched: bool) -> st
 
 def _check_isolation(task: str, given: Any, fn: Callable[..., Any]) -> Isolation:
     if given not in ("none", "process"):
-        raise InvalidAgent(
+        raise InvalidInput(
             f"task {task!r}: isolation={given!r} does not exist: use 'none' or 'process'.",
+            code="invalid-agent",
             task=task,
         )
     if given == "process" and "<locals>" in fn.__qualname__:
-        raise InvalidAgent(
+        raise InvalidInput(
             f"task {task!r}: isolation='process' needs a function at the top level of its module,"
             " which the fresh process can import.",
+            code="invalid-agent",
             task=task,
         )
     isolation: Isolation = given
@@ -426,8 +463,10 @@ def _check_exceptions(task: str, what: str, given: Any) -> tuple[type[Exception]
     listed = given if isinstance(given, tuple | list | set | frozenset) else (given,)
     for one in listed:
         if not (isinstance(one, type) and issubclass(one, Exception)):
-            raise InvalidAgent(
-                f"task {task!r}: {what} takes exception classes, not {one!r:.80}.", task=task
+            raise InvalidInput(
+                f"task {task!r}: {what} takes exception classes, not {one!r:.80}.",
+                code="invalid-agent",
+                task=task,
             )
     return tuple(listed)
 

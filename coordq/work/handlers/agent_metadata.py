@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.errors import InvalidAgent, InvalidInput
+from coordq.errors import InvalidInput
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
 from coordq.work.handlers.persona import Persona, read_persona
@@ -47,19 +47,23 @@ class AgentMetadata:
 def make_agent_metadata(
     agent: str, *, persona: Any, interests: Any, max_concurrency: Any, weight: Any, stand_ins: Any
 ) -> AgentMetadata:
-    """Check the metadata of an agent. Raises InvalidAgent."""
+    """Check the metadata of an agent. Raises InvalidInput (invalid-agent)."""
     given = _check_persona(agent, persona)
     if not isinstance(interests, str):
-        raise InvalidAgent(f"agent {agent!r}: interests={interests!r:.80} is not text.")
+        raise InvalidInput(
+            f"agent {agent!r}: interests={interests!r:.80} is not text.", code="invalid-agent"
+        )
     if not is_whole(max_concurrency, 0, LOAD_MAX):
-        raise InvalidAgent(
+        raise InvalidInput(
             f"agent {agent!r}: max_concurrency={max_concurrency!r}: give a whole number of tasks, "
-            "0 for as many as its workers have slots."
+            "0 for as many as its workers have slots.",
+            code="invalid-agent",
         )
     if not is_number(weight, WEIGHT_MIN, WEIGHT_MAX):
-        raise InvalidAgent(
+        raise InvalidInput(
             f"agent {agent!r}: weight={weight!r}: give a number from {WEIGHT_MIN} to "
-            f"{WEIGHT_MAX:g}; others have 1."
+            f"{WEIGHT_MAX:g}; others have 1.",
+            code="invalid-agent",
         )
     names = _check_stand_ins(agent, stand_ins)
     return AgentMetadata(
@@ -71,23 +75,32 @@ def _check_persona(agent: str, given: Any) -> str | dict[str, Any] | None:
     if given is None or isinstance(given, str):
         return given
     if not (isinstance(given, Mapping) and all(isinstance(key, str) for key in given)):
-        raise InvalidAgent(f"agent {agent!r}: a persona is text or a mapping with text as keys.")
+        raise InvalidInput(
+            f"agent {agent!r}: a persona is text or a mapping with text as keys.",
+            code="invalid-agent",
+        )
     try:
         json.dumps(dict(given))
     except (TypeError, ValueError) as error:
-        raise InvalidAgent(f"agent {agent!r}: the persona is not JSON: {error}.") from error
+        raise InvalidInput(
+            f"agent {agent!r}: the persona is not JSON: {error}.", code="invalid-agent"
+        ) from error
     return dict(given)
 
 
 def _check_stand_ins(agent: str, given: Any) -> tuple[str, ...]:
     if isinstance(given, str) or not isinstance(given, Collection):
-        raise InvalidAgent(f"agent {agent!r}: stand_ins={given!r:.80} is not a list of agents.")
+        raise InvalidInput(
+            f"agent {agent!r}: stand_ins={given!r:.80} is not a list of agents.",
+            code="invalid-agent",
+        )
     try:
         names = tuple(check_name("agent", one) for one in given)
     except InvalidInput as error:
-        raise InvalidAgent(f"agent {agent!r}: {error}") from error
+        raise InvalidInput(f"agent {agent!r}: {error}", code="invalid-agent") from error
     if agent in names or len(names) > STAND_INS_MAX:
-        raise InvalidAgent(
-            f"agent {agent!r}: stand_ins names up to {STAND_INS_MAX} other agents, not itself."
+        raise InvalidInput(
+            f"agent {agent!r}: stand_ins names up to {STAND_INS_MAX} other agents, not itself.",
+            code="invalid-agent",
         )
     return names

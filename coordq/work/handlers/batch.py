@@ -8,7 +8,7 @@
 Each task keeps its own arguments, result, attempts and claim; only the call is shared. So each
 parameter of the handler is a list with one entry per task, all in the same order, while a producer
 passes, and gets, one entry. The call belongs to no single task, so ctx.checkpoint, ctx.spawn and
-waits raise NoDurableContext.
+waits raise Refused (no-durable-context).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
 
-from coordq.errors import InvalidAgent, InvalidOption
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.number_validation import is_number, is_whole
 
 SIZE_MAX: Final = 4096
@@ -65,37 +65,44 @@ def _check(option: str, value: object, least: int, most: float) -> None:
 
 
 def check_batch(task: str, given: object, isolation: str) -> Batch | None:
-    """Check a handler's batch. Raises InvalidAgent."""
+    """Check a handler's batch. Raises InvalidInput (invalid-agent)."""
     if given is None or isinstance(given, Batch):
         if given is not None and isolation != "none":
-            raise InvalidAgent(
+            raise InvalidInput(
                 f"task {task!r}: a batch cannot run with isolation='process': its tasks are stopped"
                 " one by one.",
+                code="invalid-agent",
                 task=task,
             )
         return given
-    raise InvalidAgent(
+    raise InvalidInput(
         f"task {task!r}: batch={given!r:.80} is not a Batch(size=..., delay=..., bytes=...).",
+        code="invalid-agent",
         task=task,
     )
 
 
 def entry_hint(task: str, parameter: str, hint: Any, *, required: bool) -> Any:
-    """The hint of one entry of a batch parameter. Raises InvalidAgent if it is not a list."""
+    """The hint of one entry of a batch parameter.
+
+    Raises InvalidInput (invalid-agent) if it is not a list.
+    """
     if hint is Any or hint is list:
         found: Any = Any
     elif typing.get_origin(hint) in _LISTS:
         (found,) = typing.get_args(hint)
     else:
-        raise InvalidAgent(
+        raise InvalidInput(
             f"task {task!r}: {parameter!r} takes one entry for each task of a batch: annotate it as"
             f" list[...], not {getattr(hint, '__name__', hint)}.",
+            code="invalid-agent",
             task=task,
             parameter=parameter,
         )
     if not required:
-        raise InvalidAgent(
+        raise InvalidInput(
             f"task {task!r}: {parameter!r} has a default, which would be that of the whole batch.",
+            code="invalid-agent",
             task=task,
             parameter=parameter,
         )

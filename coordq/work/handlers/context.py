@@ -256,7 +256,7 @@ class Context(DurableContext, MessagingContext, Generic[ClientT]):
         """Report the cost of this run, in units of budgets (tokens, cents); calls add up.
 
         When the run ends, in whatever way, the sum replaces the cost that the task declared. Raises
-        InvalidLimit if it is not a valid amount.
+        InvalidInput (invalid-limit) if it is not a valid amount.
         """
         from coordq.work.limits.limit import check_units
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
-from coordq.errors import InvalidOption, InvalidTime
+from coordq.errors import InvalidOption
 from coordq.names import check_name
 from coordq.number_validation import is_number
 
@@ -19,13 +19,17 @@ WAIT_MAX_S: Final = 366 * 86_400.0
 
 
 def _to_seconds(name: str, value: object) -> float:
-    """Convert to seconds. Raises InvalidTime if the duration is not allowed."""
+    """Convert to seconds. Raises InvalidOption (invalid-time) if the duration is not allowed."""
     number = value.total_seconds() if isinstance(value, timedelta) else value
     if not is_number(number):
-        raise InvalidTime(f"{name}({value!r}): expected a number of seconds.", value=value)
+        raise InvalidOption(
+            f"{name}({value!r}): expected a number of seconds.", code="invalid-time", value=value
+        )
     if not 0 <= number <= WAIT_MAX_S:
-        raise InvalidTime(
-            f"{name}({value!r}): must lie between 0 and {WAIT_MAX_S:.0f} seconds.", value=value
+        raise InvalidOption(
+            f"{name}({value!r}): must lie between 0 and {WAIT_MAX_S:.0f} seconds.",
+            code="invalid-time",
+            value=value,
         )
     return float(number)
 
@@ -65,7 +69,7 @@ class RateLimited(ControlException):
 
     This does not count as an attempt. key: a limit, such as `openai` or `openai:gpt-4`, that is
     paused for the whole fleet meanwhile; by default the first one that the task names. Raises
-    InvalidTime, InvalidName.
+    InvalidOption (invalid-time), InvalidInput (invalid-name).
     """
 
     def __init__(self, retry_after: float | timedelta, key: str = "") -> None:

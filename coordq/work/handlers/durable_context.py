@@ -13,13 +13,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
-from coordq.errors import (
-    InvalidArguments,
-    InvalidInput,
-    InvalidOption,
-    NoDurableContext,
-    SpawnKeyReused,
-)
+from coordq.errors import InvalidArguments, InvalidInput, InvalidOption, Refused
 from coordq.ids import child_id, is_id
 from coordq.json_fields import read_json
 from coordq.names import check_key, check_name
@@ -184,9 +178,10 @@ class DurableContext:
             its result is kept beyond result_ttl only once it has been waited for.
         options: as in coordq.TaskOptions.
 
-        Raises InvalidInput, FlowEnded, DependencyCycle, RedisFull, and SpawnKeyReused if the key
-        was used with another task or other arguments, in this run or an earlier one. A loop that
-        continues from checkpoints needs keys for children that are equal.
+        Raises InvalidInput, Refused (flow-ended, dependency-cycle), RedisFull, and InvalidInput
+        (spawn-key-reused) if the key was used with another task or other arguments, in this run or
+        an earlier one. A loop that continues from checkpoints needs keys for children that are
+        equal.
         """
         check_key(key)
         _check_spawn(task, args, options)
@@ -290,10 +285,11 @@ class DurableContext:
         )
         if waits.state_was_read and (first := counter.equal_earlier_round(site)):
             key = waits.key_for_flow_end(f"{SPAWN}.{first}")
-            raise SpawnKeyReused(
+            raise InvalidInput(
                 "ctx.spawn: this loop has spawned the same task with the same arguments before a "
                 "checkpoint, and a run that continues from there could not tell the two apart. "
                 "Give each its own key=, such as the number of the round.",
+                code="spawn-key-reused",
                 key=key,
                 id=child_id(self._claim.id, key),
             )
@@ -339,7 +335,11 @@ class DurableContext:
         backend = self._backend
         if backend is None:
             reason = self._unavailable or "the task is not running in a worker"
-            raise NoDurableContext(f"ctx.{method} is not available here: {reason}.", what=method)
+            raise Refused(
+                f"ctx.{method} is not available here: {reason}.",
+                code="no-durable-context",
+                what=method,
+            )
         self._waits_of_run().check()
         if self._cancelled or self._over:
             _stop()

@@ -79,7 +79,7 @@ class Handler:
         self.bind_json: Callable[[bytes], dict[str, Any]] = self.signature.bind_json
         """Reads and validates arguments. Raises InvalidArguments."""
         self.dump_result: Callable[[Any], bytes] = self.signature.dump_result
-        """Writes a result as JSON. Raises ResultNotJSON."""
+        """Writes a result as JSON. Raises InvalidInput (result-not-json)."""
         self.load_result: Callable[[Any], Any] = self.signature.load_result
         """Converts a result from JSON. Raises UnrecognizedData."""
         self.source = ""
@@ -87,7 +87,7 @@ class Handler:
         self.timeout_ms = round(to_seconds("timeout", options.timeout) * 1000)
 
     def prepare(self) -> None:
-        """Compile the type hints now. Raises InvalidAgent for unusable ones."""
+        """Compile the type hints now. Raises InvalidInput (invalid-agent) for unusable ones."""
         self.signature.prepare()
 
     @property

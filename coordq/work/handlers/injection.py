@@ -29,7 +29,7 @@ from types import SimpleNamespace, TracebackType
 from typing import Annotated, Any, Final, Literal
 
 from coordq.background_tasks import BackgroundTasks
-from coordq.errors import InvalidAgent
+from coordq.errors import InvalidInput
 from coordq.work.handlers.context import Context
 
 Scope = Literal["task", "worker"]
@@ -50,17 +50,23 @@ class Dependency:
 def Depends(provider: Callable[..., Any], *, scope: Scope = "task") -> Any:  # noqa: N802
     """Declare a dependency, as a default value or inside Annotated[...].
 
-    Typed as Any so that type checkers accept `pool: Pool = Depends(database)`. Raises InvalidAgent
-    when the provider cannot be called or the scope does not exist.
+    Typed as Any so that type checkers accept `pool: Pool = Depends(database)`. Raises InvalidInput
+    (invalid-agent) when the provider cannot be called or the scope does not exist.
     """
     if not callable(provider):
-        raise InvalidAgent(f"Depends({provider!r}): a provider must be something to call.")
+        raise InvalidInput(
+            f"Depends({provider!r}): a provider must be something to call.", code="invalid-agent"
+        )
     try:
         hash(provider)
     except TypeError as error:
-        raise InvalidAgent(f"Depends({provider!r}): a provider must be hashable.") from error
+        raise InvalidInput(
+            f"Depends({provider!r}): a provider must be hashable.", code="invalid-agent"
+        ) from error
     if scope not in ("task", "worker"):
-        raise InvalidAgent(f"Depends(scope={scope!r}): use 'task' or 'worker'.")
+        raise InvalidInput(
+            f"Depends(scope={scope!r}): use 'task' or 'worker'.", code="invalid-agent"
+        )
     return Dependency(provider, scope)
 
 
@@ -92,7 +98,7 @@ class HintMissing(Exception):
 def resolve_hint(hint: Any, owner: Callable[..., Any], names: Mapping[str, Any]) -> Any:
     """Evaluate a type hint that may be text; `names` are added to the globals of `owner`.
 
-    Raises HintMissing for an unknown name, InvalidAgent for what is not a type.
+    Raises HintMissing for an unknown name, InvalidInput (invalid-agent) for what is not a type.
     """
     namespace = getattr(inspect.unwrap(owner), "__globals__", {})
     holder = SimpleNamespace(__annotations__={"it": hint})
@@ -101,15 +107,15 @@ def resolve_hint(hint: Any, owner: Callable[..., Any], names: Mapping[str, Any])
     except NameError as error:
         raise HintMissing(str(error)) from error
     except Exception as error:
-        raise InvalidAgent(
-            f"{function_name(owner)}: {hint!r} is not a type hint: {error}"
+        raise InvalidInput(
+            f"{function_name(owner)}: {hint!r} is not a type hint: {error}", code="invalid-agent"
         ) from error
 
 
 def find_dependency(hint: Any, default: Any) -> Dependency | None:
     """The dependency that a parameter with this hint and default declares, or None.
 
-    Raises InvalidAgent if the default is INJECTED and the hint names no provider.
+    Raises InvalidInput (invalid-agent) if the default is INJECTED and the hint names no provider.
     """
     if isinstance(default, Dependency):
         return default
@@ -119,9 +125,10 @@ def find_dependency(hint: Any, default: Any) -> Dependency | None:
     parts = hint.__metadata__ if typing.get_origin(hint) is Annotated else ()
     found = next((part for part in parts if isinstance(part, Dependency)), None)
     if found is None and default is INJECTED:
-        raise InvalidAgent(
+        raise InvalidInput(
             f"a parameter of type {function_name(hint)} has the default INJECTED, but no provider:"
-            " write its type as Annotated[..., Depends(provider)]."
+            " write its type as Annotated[..., Depends(provider)].",
+            code="invalid-agent",
         )
     return found
 
@@ -161,8 +168,8 @@ def make_plan(
 ) -> DependencyPlan:
     """Plan how to provide `wanted` (by parameter) and `always` (passed to no parameter).
 
-    Raises InvalidAgent for a cycle, for a provider with a parameter that nothing provides, and for
-    a worker-scoped provider that depends on a single task.
+    Raises InvalidInput (invalid-agent) for a cycle, for a provider with a parameter that nothing
+    provides, and for a worker-scoped provider that depends on a single task.
     """
     if not wanted and not always:
         return DependencyPlan()
@@ -194,7 +201,7 @@ class _Planner:
     def _push(self, provider: Callable[..., Any]) -> None:
         if provider in self._path or len(self._path) >= _DEPTH_MAX:
             cycle = " -> ".join(function_name(fn) for fn in [*self._path, provider])
-            raise InvalidAgent(f"dependencies form a cycle: {cycle}.")
+            raise InvalidInput(f"dependencies form a cycle: {cycle}.", code="invalid-agent")
         self._path.append(provider)
 
     def _make_step(self, dependency: Dependency) -> DependencyStep:
@@ -209,9 +216,10 @@ class _Planner:
             elif is_context(name, hint):
                 ctx = self._context_parameter(dependency, name)
             elif default is inspect.Parameter.empty:
-                raise InvalidAgent(
+                raise InvalidInput(
                     f"the provider {function_name(provider)} has a parameter {name!r} that nothing"
-                    " provides: give it a default or a Depends(...)."
+                    " provides: give it a default or a Depends(...).",
+                    code="invalid-agent",
                 )
         opener, enters, asynchronous = _opener(provider)
         return DependencyStep(provider, opener, enters, asynchronous, scope, tuple(takes), ctx)
@@ -219,18 +227,20 @@ class _Planner:
     @staticmethod
     def _check_scope(outer: Dependency, inner: Dependency) -> None:
         if outer.scope == "worker" and inner.scope == "task":
-            raise InvalidAgent(
+            raise InvalidInput(
                 f"{function_name(outer.provider)} lives as long as the worker, but depends on"
                 f" {function_name(inner.provider)}, which lives for one task: "
-                "give both scope='worker'."
+                "give both scope='worker'.",
+                code="invalid-agent",
             )
 
     @staticmethod
     def _context_parameter(dependency: Dependency, name: str) -> str:
         if dependency.scope == "worker":
-            raise InvalidAgent(
+            raise InvalidInput(
                 f"{function_name(dependency.provider)} lives as long as the worker, so "
-                f"it cannot have the context of one task ({name})."
+                f"it cannot have the context of one task ({name}).",
+                code="invalid-agent",
             )
         return name
 
@@ -249,9 +259,10 @@ def _parameters(
             continue
         if parameter.kind is parameter.POSITIONAL_ONLY:
             if parameter.default is parameter.empty:
-                raise InvalidAgent(
+                raise InvalidInput(
                     f"the provider {function_name(provider)} has the positional-only parameter"
-                    f" {parameter.name!r}: remove the '/'."
+                    f" {parameter.name!r}: remove the '/'.",
+                    code="invalid-agent",
                 )
             continue
         found.append((parameter.name, _hint(parameter, provider, names), parameter.default))

@@ -17,7 +17,7 @@ import inspect
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
-from coordq.errors import InvalidAgent, InvalidArguments, InvalidInput, is_error
+from coordq.errors import InvalidArguments, InvalidInput, is_error
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.topics import check_pattern
@@ -160,13 +160,15 @@ class Listener(Handler):
 
 
 def make_listener(agent: Agent, fn: Any, given: Mapping[str, Any]) -> Listener:
-    """Make and check a listener. Raises InvalidAgent."""
+    """Make and check a listener. Raises InvalidInput (invalid-agent)."""
     try:
         made = Listener(agent, fn, **given)
     except InvalidInput as error:
         if is_error(error, "invalid-agent"):
             raise
-        raise InvalidAgent(f"agent {agent.name!r}, listener {fn.__name__!r}: {error}") from error
+        raise InvalidInput(
+            f"agent {agent.name!r}, listener {fn.__name__!r}: {error}", code="invalid-agent"
+        ) from error
     return made
 
 

@@ -63,7 +63,7 @@ class MessagingContext:
         last: False for a part of the reply; more parts follow. Without a call of this method, the
             reply is what the handler returns.
 
-        Raises InvalidMessage when nobody waits for a reply, PayloadTooLarge.
+        Raises InvalidInput (invalid-message) when nobody waits for a reply, PayloadTooLarge.
         """
         if self.message is None:
             raise CoordqError("ctx.reply works only in a listener: a task returns its result.")
@@ -87,7 +87,7 @@ class MessagingContext:
         key: publishes only the first message with this key, whatever its body and its position.
         max_hops: how many messages in a row may have led to this one. Default: 100.
 
-        Raises HopLimitExceeded, which is not retried, and as `client.bus.publish`.
+        Raises CoordqError (hop-limit-exceeded), which is not retried, and as `client.bus.publish`.
         """
         envelope = self._envelope(topic, options)
         check_key(key)
@@ -106,8 +106,9 @@ class MessagingContext:
         """Ask an agent, or the consumers of a topic, and wait `timeout` seconds for the reply.
 
         The envelope is that of `publish`. A run that is repeated asks again; `ctx.session.ask` does
-        so only after an error. The handler holds no slot while it waits. Raises QuestionCycle and
-        HopLimitExceeded, which are not retried, and as `client.bus.ask`.
+        so only after an error. The handler holds no slot while it waits. Raises AskFailed
+        (question-cycle) and CoordqError (hop-limit-exceeded), which are not retried, and as
+        `client.bus.ask`.
         """
         return self.client.bus.ask(to, body, timeout=timeout, **self._envelope(to, options))
 

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final
 
-from coordq.errors import InvalidAgent
+from coordq.errors import InvalidInput
 from coordq.suggestions import closest
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.control_exceptions import ControlException, Suspended
@@ -198,20 +198,25 @@ def _overrides(middleware: list[Any], name: str) -> tuple[Hook, ...]:
 
 
 def _check_middleware(one: object) -> None:
-    """Raise InvalidAgent for what is not middleware, or has a method that no one would call."""
+    """Raise InvalidInput for what is not middleware, or has a method that no one would call."""
     if isinstance(one, type) or not isinstance(one, Middleware):
-        raise InvalidAgent(
-            f"middleware {one!r} is not an instance of a subclass of coordq.Middleware."
+        raise InvalidInput(
+            f"middleware {one!r} is not an instance of a subclass of coordq.Middleware.",
+            code="invalid-agent",
         )
     for name in _ENQUEUE_HOOKS:
         if inspect.iscoroutinefunction(getattr(one, name)):
-            raise InvalidAgent(
-                f"{type(one).__name__}.{name} is async, but sync producers call it too: use def."
+            raise InvalidInput(
+                f"{type(one).__name__}.{name} is async, but sync producers call it too: use def.",
+                code="invalid-agent",
             )
     for name in dir(type(one)):
         meant = closest(name, HOOKS, cutoff=0.85)
         if meant and name not in HOOKS and callable(getattr(one, name)):
-            raise InvalidAgent(f"{type(one).__name__}.{name} is not a hook: did you mean {meant}?")
+            raise InvalidInput(
+                f"{type(one).__name__}.{name} is not a hook: did you mean {meant}?",
+                code="invalid-agent",
+            )
 
 
 def _name_of(hook: Hook) -> str:

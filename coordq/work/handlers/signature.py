@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.errors import InvalidAgent, InvalidArguments, UnrecognizedData
+from coordq.errors import InvalidArguments, InvalidInput, UnrecognizedData
 from coordq.work.handlers.injection import (
     Dependency,
     DependencyPlan,
@@ -30,7 +30,6 @@ from coordq.work.handlers.type_codec import (
     ArgumentCodec,
     NotJSONSerializable,
     ResultCodec,
-    ResultNotJSON,
     check_json,
     check_result,
     compile_arguments,
@@ -60,7 +59,10 @@ class Shape:
 
 
 def read_shape(fn: Callable[..., Any], *, task: str) -> Shape:
-    """Inspect a handler. Raises InvalidAgent if JSON arguments cannot be passed to it."""
+    """Inspect a handler.
+
+    Raises InvalidInput (invalid-agent) if JSON arguments cannot be passed to it.
+    """
     signature = inspect.signature(fn)
     parameters = list(signature.parameters.values())
     wants_context = _pop_context(parameters)
@@ -101,15 +103,15 @@ def _check_parameter(parameter: inspect.Parameter, task: str) -> None:
         why = f"{name!r} has a pydantic Field as its default: write Annotated[..., Field(...)]"
     else:
         return
-    raise InvalidAgent(f"task {task!r}: {why}.", task=task, parameter=name)
+    raise InvalidInput(f"task {task!r}: {why}.", code="invalid-agent", task=task, parameter=name)
 
 
 class Signature:
     """The parameters and the result of a task.
 
     Hints are resolved at definition, and compiled on first use; hints that name something defined
-    further down are resolved on first use, too. Raises InvalidAgent at definition for parameters
-    that cannot be sent, and for dependencies that cannot be provided.
+    further down are resolved on first use, too. Raises InvalidInput (invalid-agent) at definition
+    for parameters that cannot be sent, and for dependencies that cannot be provided.
     """
 
     __slots__ = (
@@ -167,19 +169,27 @@ class Signature:
     # Definition
 
     def resolve(self) -> None:
-        """Resolve the hints unless that was done. Raises InvalidAgent if one is missing."""
+        """Resolve the hints unless that was done.
+
+        Raises InvalidInput (invalid-agent) if one is missing.
+        """
         if self._resolved:
             return
         try:
             self._resolve(self._names)
         except HintMissing as error:
-            raise InvalidAgent(
-                f"task {self.task!r}: a type hint cannot be found: {error}.", task=self.task
+            raise InvalidInput(
+                f"task {self.task!r}: a type hint cannot be found: {error}.",
+                code="invalid-agent",
+                task=self.task,
             ) from error
         self._names = {}
 
     def prepare(self) -> None:
-        """Compile the hints now, instead of on first use. Raises InvalidAgent for unusable ones."""
+        """Compile the hints now, instead of on first use.
+
+        Raises InvalidInput (invalid-agent) for unusable ones.
+        """
         self.resolve()
         self._result = self._result or compile_result(self.task, self.returns)
         self._arguments = self._arguments or compile_arguments(
@@ -214,8 +224,10 @@ class Signature:
         from coordq.work.handlers.batch import entry_hint, result_entry_hint
 
         if not self.parameters or self.extra is not _EMPTY:
-            raise InvalidAgent(
-                f"task {self.task!r}: a batch needs parameters, each with a name.", task=self.task
+            raise InvalidInput(
+                f"task {self.task!r}: a batch needs parameters, each with a name.",
+                code="invalid-agent",
+                task=self.task,
             )
         self.parameters = {
             name: entry_hint(self.task, name, hint, required=name in self.required)
@@ -334,7 +346,10 @@ class Signature:
         return []
 
     def dump_result(self, value: Any) -> bytes:
-        """Write a result as JSON, by the return annotation. Raises ResultNotJSON."""
+        """Write a result as JSON, by the return annotation.
+
+        Raises InvalidInput (result-not-json).
+        """
         if self._result is None:
             self.prepare()
         assert self._result is not None
@@ -343,9 +358,10 @@ class Signature:
             check_result(body)
         except Exception as error:
             fault = "cannot be read back" if isinstance(error, ValueChanged) else "is not JSON"
-            raise ResultNotJSON(
+            raise InvalidInput(
                 f"task {self.task!r} returned a {type(value).__name__} that {fault}:"
                 f" {first_line(error)}.",
+                code="result-not-json",
                 task=self.task,
             ) from error
         return body

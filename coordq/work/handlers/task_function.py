@@ -191,7 +191,7 @@ class TaskFunction(Generic[P, R]):
     def options(self, **changes: Any) -> TaskFunction[P, R]:
         """The same task with other options, as in coordq.TaskOptions.
 
-        Raises InvalidOption, InvalidTime, InvalidName.
+        Raises InvalidOption, InvalidInput (invalid-name).
         """
         options = {**self._options, **changes}
         self.handler.options.merge(**options)

@@ -19,7 +19,7 @@ from inspect import Parameter
 from types import NoneType, UnionType
 from typing import Any, Final
 
-from coordq.errors import InvalidAgent, InvalidInput, PayloadTooLarge
+from coordq.errors import InvalidInput, PayloadTooLarge
 from coordq.number_validation import DIGITS_MAX, has_long_number
 from coordq.work.handlers.round_trip import MASKED, RoundTrip, ValueChanged, is_secret
 from coordq.work.payload import DEPTH_MAX
@@ -44,10 +44,6 @@ CONFIG: Final = {
 _JSON_TYPES: Final = (str, int, float, NoneType, dict, list, tuple)
 _MASK: Final = b'"**********"'
 """What pydantic writes in place of a secret."""
-
-
-class ResultNotJSON(InvalidInput):
-    """A handler returned something that JSON cannot represent."""
 
 
 class NotJSONSerializable(ValueError):
@@ -268,7 +264,7 @@ def compile_arguments(
     extra: the hint of **kwargs, or Parameter.empty.
     ignores_extra: without **kwargs, ignore other fields instead of refusing them.
 
-    Raises InvalidAgent, with the parameter, for a hint that cannot be used.
+    Raises InvalidInput (invalid-agent), with the parameter, for a hint that cannot be used.
     """
     schemas = {name: simple_schema(hint) for name, hint in parameters.items()}
     extra_schema = None if extra is Parameter.empty else simple_schema(extra)
@@ -367,8 +363,9 @@ def _typed_arguments(
         return shape, TypeAdapter(shape)
     except Exception as error:
         culprit = next((name for name, hint in parameters.items() if not _is_usable(hint)), EXTRA)
-        raise InvalidAgent(
+        raise InvalidInput(
             f"task {task!r}: the hint of {culprit!r} cannot be used: {first_line(error)}",
+            code="invalid-agent",
             task=task,
             parameter=culprit,
         ) from error
@@ -402,10 +399,11 @@ class ResultCodec:
 
 
 def compile_result(task: str, hint: Any) -> ResultCodec:
-    """Make the codec for results with this hint. Raises InvalidAgent if it cannot be used.
+    """Make the codec for results with this hint.
 
     A result that does not fit the hint is written as plain JSON: the work is done, and a typed
     reader gets an error. One that fits, but would be read as another value, is refused.
+    Raises InvalidInput (invalid-agent) if it cannot be used.
     """
     if simple_schema(hint) is not None:
         return ResultCodec(_dump_plain, lambda value: value)
@@ -415,8 +413,10 @@ def compile_result(task: str, hint: Any) -> ResultCodec:
         # Inside a list, because pydantic takes no config for a bare model or dataclass.
         adapter: TypeAdapter[list[Any]] = TypeAdapter(list[hint], config=CONFIG)  # type: ignore[arg-type]
     except Exception as error:
-        raise InvalidAgent(
-            f"task {task!r}: the hint of its result cannot be used: {first_line(error)}", task=task
+        raise InvalidInput(
+            f"task {task!r}: the hint of its result cannot be used: {first_line(error)}",
+            code="invalid-agent",
+            task=task,
         ) from error
     return _typed_result(adapter)
 

@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import Any, Final
 from urllib.parse import quote
 
-from coordq.errors import InvalidLimit
+from coordq.errors import InvalidInput
 from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
@@ -66,12 +66,15 @@ def _check_period(field: str, given: object, shown_value: object) -> float:
     if isinstance(given, timedelta):
         given = given.total_seconds()
     if not is_number(given):
-        raise InvalidLimit(
-            f"{field}={shown_value!r}: the period must be seconds or a timedelta.", field=field
+        raise InvalidInput(
+            f"{field}={shown_value!r}: the period must be seconds or a timedelta.",
+            code="invalid-limit",
+            field=field,
         )
     if not PERIOD_MIN_S <= given <= PERIOD_MAX_S:
-        raise InvalidLimit(
+        raise InvalidInput(
             f"{field}={shown_value!r}: the period must lie between a millisecond and a year.",
+            code="invalid-limit",
             field=field,
         )
     return float(given)
@@ -80,50 +83,65 @@ def _check_period(field: str, given: object, shown_value: object) -> float:
 def read_rate(field: str, given: object) -> Rate:
     """Read a rate or budget: text such as "100/min", or (amount, seconds).
 
-    Raises InvalidLimit.
+    Raises InvalidInput (invalid-limit).
     """
     if isinstance(given, str):
         return _read_rate_text(field, given)
     if isinstance(given, tuple | list) and len(given) == 2:  # noqa: PLR2004 - amount and period
         return _check_amount(field, given[0], given), _check_period(field, given[1], given)
-    raise InvalidLimit(
-        f"{field}={given!r}: give text {_EXAMPLES}, or (amount, seconds).", field=field
+    raise InvalidInput(
+        f"{field}={given!r}: give text {_EXAMPLES}, or (amount, seconds).",
+        code="invalid-limit",
+        field=field,
     )
 
 
 def _read_rate_text(field: str, text: str) -> Rate:
     match = _RATE.fullmatch(text.strip())
     if match is None or not (match[2] or match[3]):
-        raise InvalidLimit(
-            f"{field}={text!r}: give an amount and a period, {_EXAMPLES}.", field=field
+        raise InvalidInput(
+            f"{field}={text!r}: give an amount and a period, {_EXAMPLES}.",
+            code="invalid-limit",
+            field=field,
         )
     unit = match[3].lower()
     unit_s = _UNITS.get(unit) or _UNITS.get(unit.removesuffix("s")) or (0 if unit else 1)
     if not unit_s:
         units = ", ".join(word for word in _UNITS if len(word) > 1)
-        raise InvalidLimit(
-            f"{field}={text!r}: {match[3]!r} is not a unit of time; use {units}.", field=field
+        raise InvalidInput(
+            f"{field}={text!r}: {match[3]!r} is not a unit of time; use {units}.",
+            code="invalid-limit",
+            field=field,
         )
     try:
         amount, count = float(match[1]), float(match[2] or 1)
     except ValueError as error:
-        raise InvalidLimit(
-            f"{field}={text!r}: {match[1].strip()!r} is not a number.", field=field
+        raise InvalidInput(
+            f"{field}={text!r}: {match[1].strip()!r} is not a number.",
+            code="invalid-limit",
+            field=field,
         ) from error
     return _check_amount(field, amount, text), _check_period(field, count * unit_s, text)
 
 
 def _check_amount(field: str, given: object, shown_value: object) -> float:
     if not is_number(given):
-        raise InvalidLimit(f"{field}={shown_value!r}: {given!r} is not a number.", field=field)
+        raise InvalidInput(
+            f"{field}={shown_value!r}: {given!r} is not a number.",
+            code="invalid-limit",
+            field=field,
+        )
     if not 0 < given <= AMOUNT_MAX:
-        raise InvalidLimit(
+        raise InvalidInput(
             f"{field}={shown_value!r}: the amount must be above 0 and at most {AMOUNT_MAX:,}.",
+            code="invalid-limit",
             field=field,
         )
     if field == "rate" and given != int(given):
-        raise InvalidLimit(
-            f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s.", field=field
+        raise InvalidInput(
+            f"{field}={shown_value!r}: use a whole number of tasks, such as 1/2s.",
+            code="invalid-limit",
+            field=field,
         )
     return float(given)
 
@@ -191,14 +209,18 @@ class Limit(JSONFields):
 
 def _check_whole(field: str, value: object, most: int) -> None:
     if not is_whole(value, 0, most):
-        raise InvalidLimit(
-            f"{field}={value!r}: give a whole number up to {most:,}, 0 for none.", field=field
+        raise InvalidInput(
+            f"{field}={value!r}: give a whole number up to {most:,}, 0 for none.",
+            code="invalid-limit",
+            field=field,
         )
 
 
 def _check_choice(field: str, value: object, known: dict[str, str]) -> None:
     if value not in known:
-        raise InvalidLimit(f"{field}={value!r}: use one of {', '.join(known)}.", field=field)
+        raise InvalidInput(
+            f"{field}={value!r}: use one of {', '.join(known)}.", code="invalid-limit", field=field
+        )
 
 
 def _check_limit(limit: Limit) -> None:
@@ -207,27 +229,34 @@ def _check_limit(limit: Limit) -> None:
     _check_whole("burst", limit.burst, AMOUNT_MAX)
     _check_whole("concurrency", limit.concurrency, AMOUNT_MAX)
     if not (limit.rate or limit.concurrency or limit.budget):
-        raise InvalidLimit(
+        raise InvalidInput(
             f"Limit {limit.name!r} limits nothing: give rate=, concurrency= or budget=; "
             "delete it with limits.delete.",
+            code="invalid-limit",
             field="rate",
         )
     sliding = limit.window == "sliding"
     if limit.burst and (sliding or not limit.rate):
-        raise InvalidLimit("burst= needs rate= and window='bucket'.", field="burst")
+        raise InvalidInput(
+            "burst= needs rate= and window='bucket'.", code="invalid-limit", field="burst"
+        )
     if sliding and not (limit.rate and limit.rate[0] <= SLIDING_MAX):
-        raise InvalidLimit(
+        raise InvalidInput(
             f"window='sliding' needs a rate of at most {SLIDING_MAX:,}, because it remembers "
             "each start: use the bucket for more.",
+            code="invalid-limit",
             field="window",
         )
     cancels = limit.on_conflict.startswith("cancel")
     if limit.on_conflict != "queue" and not limit.concurrency:
-        raise InvalidLimit("on_conflict= needs concurrency=.", field="on_conflict")
+        raise InvalidInput(
+            "on_conflict= needs concurrency=.", code="invalid-limit", field="on_conflict"
+        )
     if cancels and limit.concurrency > CANCEL_CONCURRENCY_MAX:
-        raise InvalidLimit(
+        raise InvalidInput(
             f"on_conflict={limit.on_conflict!r} needs a concurrency of at most "
             f"{CANCEL_CONCURRENCY_MAX}.",
+            code="invalid-limit",
             field="concurrency",
         )
 
@@ -235,28 +264,37 @@ def _check_limit(limit: Limit) -> None:
 def make_limit(name: object, **given: Any) -> Limit:
     """Make a limit; for the settings see `Limit`. Rate and budget may be text.
 
-    Raises InvalidLimit, InvalidName.
+    Raises InvalidInput (invalid-limit, invalid-name).
     """
     known = [field.name for field in fields(Limit)][1:]
     for field in given:
         if field not in known:
             hint = did_you_mean(field, known) or f"; use one of {', '.join(known)}."
-            raise InvalidLimit(f"A limit has no setting {field!r}{hint}", field=field)
+            raise InvalidInput(
+                f"A limit has no setting {field!r}{hint}", code="invalid-limit", field=field
+            )
     for field in ("rate", "budget"):
         if given.get(field) is not None:
             given[field] = read_rate(field, given[field])
     slot = encode_limit_name(name)
     if slot.partition(":")[0] == UNIQUE_KEY_LIMIT:
-        raise InvalidLimit(
-            f"The name {name!r} is reserved, since coordq's own limit has it: use another one."
+        raise InvalidInput(
+            f"The name {name!r} is reserved, since coordq's own limit has it: use another one.",
+            code="invalid-limit",
         )
     return Limit(slot, **given)
 
 
 def encode_limit_name(text: object) -> str:
-    """Encode `limit` or `limit:key` for Redis. Raises InvalidLimit, InvalidName."""
+    """Encode `limit` or `limit:key` for Redis.
+
+    Raises InvalidInput (invalid-limit, invalid-name).
+    """
     if not isinstance(text, str):
-        raise InvalidLimit(f"{text!r} is not the name of a limit: use text, `name` or `name:key`.")
+        raise InvalidInput(
+            f"{text!r} is not the name of a limit: use text, `name` or `name:key`.",
+            code="invalid-limit",
+        )
     name, colon, key = text.partition(":")
     check_name("limit", name)
     if not colon:
@@ -264,34 +302,50 @@ def encode_limit_name(text: object) -> str:
     try:
         spelled = quote(key, safe=":.-_~@+=/")
     except UnicodeEncodeError as error:
-        raise InvalidLimit(f"The key of limit {name!r} is not Unicode: {key!r}.") from error
+        raise InvalidInput(
+            f"The key of limit {name!r} is not Unicode: {key!r}.", code="invalid-limit"
+        ) from error
     if not 1 <= len(spelled) <= KEY_MAX:
-        raise InvalidLimit(
+        raise InvalidInput(
             f"The key of limit {name!r} has {len(spelled)} characters as it is stored: "
-            f"use 1 to {KEY_MAX}."
+            f"use 1 to {KEY_MAX}.",
+            code="invalid-limit",
         )
     return f"{name}:{spelled}"
 
 
 def check_limits(limits: object, cost: object) -> None:
-    """Check a task's options `limits` and `cost`. Raises InvalidLimit, InvalidName."""
+    """Check a task's options `limits` and `cost`.
+
+    Raises InvalidInput (invalid-limit, invalid-name).
+    """
     if isinstance(limits, str) or not isinstance(limits, tuple | list):
-        raise InvalidLimit(f'limits={limits!r}: give a list of names, such as ("openai:gpt-4",).')
+        raise InvalidInput(
+            f'limits={limits!r}: give a list of names, such as ("openai:gpt-4",).',
+            code="invalid-limit",
+        )
     for limit in limits:
         name = encode_limit_name(limit).partition(":")[0]
         if name in (implicit := (*IMPLICIT_LIMITS, UNIQUE_KEY_LIMIT)):
-            raise InvalidLimit(
-                f"limits={limit!r}: tasks count against {', '.join(implicit)} without naming them."
+            raise InvalidInput(
+                f"limits={limit!r}: tasks count against {', '.join(implicit)} without naming them.",
+                code="invalid-limit",
             )
     if len(limits) > LIMITS_MAX or len(set(limits)) < len(limits):
-        raise InvalidLimit(f"limits={limits!r}: name up to {LIMITS_MAX} limits, each once.")
+        raise InvalidInput(
+            f"limits={limits!r}: name up to {LIMITS_MAX} limits, each once.", code="invalid-limit"
+        )
     check_units("cost", cost)
 
 
 def check_units(field: str, value: object) -> float:
-    """Return `value` as a number of units. Raises InvalidLimit."""
+    """Return `value` as a number of units. Raises InvalidInput (invalid-limit)."""
     if not is_number(value, 0, AMOUNT_MAX):
-        raise InvalidLimit(f"{field}={value!r}: give units, from 0 to {AMOUNT_MAX:,}.", field=field)
+        raise InvalidInput(
+            f"{field}={value!r}: give units, from 0 to {AMOUNT_MAX:,}.",
+            code="invalid-limit",
+            field=field,
+        )
     return float(value)
 
 

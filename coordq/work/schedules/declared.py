@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.durations import parse_duration
-from coordq.errors import InvalidAgent, InvalidInput, InvalidSchedule
+from coordq.errors import InvalidInput
 from coordq.work.schedules.schedule import Schedule, inherited_options, make_schedule
 
 if TYPE_CHECKING:
@@ -28,7 +28,8 @@ def build_schedule(
     """Builds a schedule from its own options and those of coordq.TaskOptions.
 
     A task function checks the arguments, and its options are the defaults.
-    Raises InvalidSchedule, InvalidName, InvalidOption, InvalidArguments, PayloadTooLarge.
+    Raises InvalidInput (invalid-schedule, invalid-name), InvalidOption, InvalidArguments,
+    PayloadTooLarge.
     """
     options = dict(given)
     timing = {key: options.pop(key) for key in _OWN_OPTIONS if key in options}
@@ -55,12 +56,16 @@ class DeclaredSchedule:
         build_schedule(self.name, task.name, None, self._options)
 
     def build(self) -> Schedule:
-        """Builds the schedule. This needs the task's type hints. Raises InvalidAgent."""
+        """Builds the schedule. This needs the task's type hints.
+
+        Raises InvalidInput (invalid-agent).
+        """
         try:
             schedule = build_schedule(self.name, self._task, self._args, self._options)
         except InvalidInput as error:
-            raise InvalidAgent(
+            raise InvalidInput(
                 f'schedule {self.name!r}: {error} Give arguments as schedule={{"args": ...}}.',
+                code="invalid-agent",
                 task=self._task.name,
             ) from error
         return replace(schedule, declared_by=self._task.handler.agent.name)
@@ -72,18 +77,20 @@ def declare(task: TaskFunction[..., Any], given: object) -> dict[str, DeclaredSc
     for one in given if isinstance(given, list | tuple) else [given]:
         new = DeclaredSchedule(task, one)
         if new.name in found or new.name in task.handler.agent.schedules:
-            raise InvalidSchedule(_declared_twice(new.name), field="name")
+            raise InvalidInput(_declared_twice(new.name), code="invalid-schedule", field="name")
         found[new.name] = new
     return found
 
 
 def declared_schedules(agents: Iterable[Agent]) -> dict[str, str]:
-    """Returns the schedules of agents as text, by name. Raises InvalidAgent."""
+    """Returns the schedules of agents as text, by name. Raises InvalidInput (invalid-agent)."""
     found: dict[str, str] = {}
     for agent in agents:
         for name, declared in agent.schedules.items():
             if name in found:
-                raise InvalidAgent(f"agent {agent.name!r}: {_declared_twice(name)}")
+                raise InvalidInput(
+                    f"agent {agent.name!r}: {_declared_twice(name)}", code="invalid-agent"
+                )
             found[name] = declared.build().to_text()
     return found
 

@@ -25,7 +25,7 @@ from zoneinfo import ZoneInfo, available_timezones
 from cronsim import CronSim, CronSimError
 from cronsim.cronsim import Field
 
-from coordq.errors import InvalidSchedule
+from coordq.errors import InvalidInput
 from coordq.suggestions import closest
 
 if TYPE_CHECKING:
@@ -66,7 +66,10 @@ _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - what a clock shows, in an
 
 
 def check_cron(text: object) -> str:
-    """Check a cron expression of five fields, or expand an alias. Raises InvalidSchedule."""
+    """Check a cron expression of five fields, or expand an alias.
+
+    Raises InvalidInput (invalid-schedule).
+    """
     if not isinstance(text, str) or not text.strip() or len(text) > CRON_MAX:
         raise _bad_cron(
             text, f'give five fields, such as "0 9 * * mon-fri", {CRON_MAX} characters at most'
@@ -110,7 +113,7 @@ def _has_unusable_step(field: str, term: str) -> bool:
     return step not in {1, period} and len(parser.parse(term)) == 1
 
 
-def _bad_field(text: object, expression: str, problem: str) -> InvalidSchedule:
+def _bad_field(text: object, expression: str, problem: str) -> InvalidInput:
     field = problem.removeprefix("Bad ")
     if field not in FIELDS:
         return _bad_cron(text, problem)
@@ -124,13 +127,13 @@ def _bad_field(text: object, expression: str, problem: str) -> InvalidSchedule:
     )
 
 
-def _bad_cron(text: object, reason: str) -> InvalidSchedule:
-    return InvalidSchedule(f"cron={text!r:.80}: {reason}.", field="cron")
+def _bad_cron(text: object, reason: str) -> InvalidInput:
+    return InvalidInput(f"cron={text!r:.80}: {reason}.", code="invalid-schedule", field="cron")
 
 
 @lru_cache(maxsize=256)
 def time_zone(name: str) -> ZoneInfo:
-    """The time zone of that name. Raises InvalidSchedule, with a suggestion."""
+    """The time zone of that name. Raises InvalidInput (invalid-schedule), with a suggestion."""
     try:
         return ZoneInfo(name)
     except Exception as error:
@@ -141,7 +144,9 @@ def time_zone(name: str) -> ZoneInfo:
         hint = (
             f"did you mean {by_lower[near]!r}?" if near else "use a name such as 'Europe/Berlin'."
         )
-        raise InvalidSchedule(f"There is no time zone {name!r:.60}: {hint}", field="tz") from error
+        raise InvalidInput(
+            f"There is no time zone {name!r:.60}: {hint}", code="invalid-schedule", field="tz"
+        ) from error
 
 
 # -- cron in a zone ------------------------------------------------------------------------------

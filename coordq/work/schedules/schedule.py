@@ -10,7 +10,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from coordq.durations import parse_duration
-from coordq.errors import InvalidSchedule
+from coordq.errors import InvalidInput
 from coordq.ids import new_id
 from coordq.json_fields import JSONFields, read_json
 from coordq.names import check_name
@@ -118,18 +118,22 @@ def make_schedule(
     """Make a schedule. Times are seconds, timedeltas or text like "5m"; see also `Schedule`.
 
     start, end: datetimes, in `tz` if they have no time zone, or seconds since 1970.
-    Raises InvalidSchedule, InvalidName, InvalidOption, InvalidArguments, PayloadTooLarge.
+    Raises InvalidInput (invalid-schedule, invalid-name), InvalidOption, InvalidArguments,
+    PayloadTooLarge.
     """
     check_name("schedule", name)
     if (every is None) == (cron is None):
-        raise InvalidSchedule(
+        raise InvalidInput(
             "Use either every= or cron= to say when."
             if every is None
             else "every= and cron= exclude each other: use one.",
+            code="invalid-schedule",
             field="every",
         )
     if not isinstance(tz, str) or not tz:
-        raise InvalidSchedule(f"tz={tz!r}: use a name such as 'Europe/Berlin'.", field="tz")
+        raise InvalidInput(
+            f"tz={tz!r}: use a name such as 'Europe/Berlin'.", code="invalid-schedule", field="tz"
+        )
     time_zone(tz)
     schedule = Schedule(
         name=name,
@@ -195,7 +199,11 @@ def _check_choice(field: str, value: object, allowed: tuple[str, ...]) -> str:
     if isinstance(value, str) and value in allowed:
         return value
     hint = did_you_mean(value, allowed) or "."
-    raise InvalidSchedule(f"{field}={value!r:.60}: use {', '.join(allowed)}{hint}", field=field)
+    raise InvalidInput(
+        f"{field}={value!r:.60}: use {', '.join(allowed)}{hint}",
+        code="invalid-schedule",
+        field=field,
+    )
 
 
 def _to_ms(field: str, value: object, *, least_s: float) -> int:
@@ -204,14 +212,16 @@ def _to_ms(field: str, value: object, *, least_s: float) -> int:
     elif isinstance(value, str) and (seconds := parse_duration(value)) is not None:
         value = seconds
     if not is_number(value):
-        raise InvalidSchedule(
+        raise InvalidInput(
             f'{field}={value!r:.60} is not a number: use "5m", seconds or a timedelta.',
+            code="invalid-schedule",
             field=field,
         )
     if not least_s <= value <= DURATION_MAX_S:  # a NaN is not either
-        raise InvalidSchedule(
+        raise InvalidInput(
             f"{field}={value!r:.60}: use seconds, from {least_s:g} to {DURATION_MAX_S:.0f} "
             "(ten years).",
+            code="invalid-schedule",
             field=field,
         )
     return round(value * 1000)
@@ -226,33 +236,39 @@ def _time_to_ms(field: str, value: object, tz: str) -> int | None:
         except (OverflowError, ValueError):
             value = -1
     if not is_number(value, 0, _LATEST_TIME_S):
-        raise InvalidSchedule(
-            f"{field}={value!r:.60}: use a datetime, or seconds since 1970.", field=field
+        raise InvalidInput(
+            f"{field}={value!r:.60}: use a datetime, or seconds since 1970.",
+            code="invalid-schedule",
+            field=field,
         )
     return round(value * 1000)
 
 
 def _check_schedule(schedule: Schedule) -> None:
     if schedule.end_ms is not None and schedule.end_ms <= (schedule.start_ms or 0):
-        raise InvalidSchedule("end must be after start.", field="end")
+        raise InvalidInput("end must be after start.", code="invalid-schedule", field="end")
     if schedule.every_ms and schedule.jitter_ms >= schedule.every_ms:
-        raise InvalidSchedule(
+        raise InvalidInput(
             f"jitter={schedule.jitter_ms / 1000:g} must be less than "
             f"every={schedule.every_ms / 1000:g}, or runs would overtake each other.",
+            code="invalid-schedule",
             field="jitter",
         )
 
 
 def _options_to_json(task: str, options: dict[str, Any]) -> dict[str, Any]:
-    """The options as JSON. Raises InvalidSchedule, InvalidOption."""
+    """The options as JSON. Raises InvalidInput (invalid-schedule), InvalidOption."""
     for option, reason in _NOT_ALLOWED.items():
         if option in options:
-            raise InvalidSchedule(
-                f"The option {option!r} does not belong to a schedule: {reason}.", field=option
+            raise InvalidInput(
+                f"The option {option!r} does not belong to a schedule: {reason}.",
+                code="invalid-schedule",
+                field=option,
             )
     if options.get("on_full") == "shed":
-        raise InvalidSchedule(
+        raise InvalidInput(
             'on_full="shed" does not belong to a schedule: use wait, reject or force.',
+            code="invalid-schedule",
             field="on_full",
         )
     checked = DEFAULTS.merge(**_options_from_json(options))

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, Final, Literal
 
 from coordq.durations import parse_duration
-from coordq.errors import InvalidOption, InvalidTime
+from coordq.errors import InvalidOption
 from coordq.json_fields import parse_object
 from coordq.names import check_name
 from coordq.number_validation import is_number, whole
@@ -24,7 +24,7 @@ _SHORTEST_S: Final = {"timeout": 0.01, "view_timeout": 0.01, "grace": 0}
 class Quorum:
     """Lets 3f+1 admitted judges decide a task, of which f may lie. The result is a Verdict.
 
-    Times are seconds, at most a day. Raises InvalidOption, InvalidTime, InvalidName.
+    Times are seconds, at most a day. Raises InvalidOption, InvalidInput (invalid-name).
     """
 
     faults: int | None = None
@@ -52,8 +52,9 @@ class Quorum:
             given = getattr(self, name)
             seconds = given.total_seconds() if isinstance(given, timedelta) else given
             if not is_number(seconds, shortest, TIMEOUT_MAX_S):
-                raise InvalidTime(
+                raise InvalidOption(
                     f"{name}={given!r}: give seconds from {shortest} to {TIMEOUT_MAX_S}.",
+                    code="invalid-time",
                     option=name,
                 )
             object.__setattr__(self, name, seconds)

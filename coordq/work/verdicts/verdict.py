@@ -11,7 +11,7 @@ from coordq.consensus.byzantine.decision import Decision
 from coordq.consensus.byzantine.encoding import canonical_json
 from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
 from coordq.consensus.byzantine.vote_tally import Dissent
-from coordq.errors import InvalidCertificate, PayloadTooLarge
+from coordq.errors import InvalidInput, PayloadTooLarge
 from coordq.json_fields import JSONFields, read_json
 from coordq.work import ambiguous_values
 from coordq.work.payload import dump_args
@@ -101,7 +101,7 @@ class VerdictRequest:
     def decision(
         self, task_id: str, judge_list: JudgeList, judges: Iterable[str], expires_at_ms: int
     ) -> Decision:
-        """Returns the question to the chosen judges. Raises InvalidDecision."""
+        """Returns the question to the chosen judges. Raises InvalidInput (invalid-decision)."""
         return Decision(
             judge_list,
             request_id=task_id,
@@ -116,14 +116,16 @@ class VerdictRequest:
     def verify(self, result: Any, task_id: str | None, judge_list: JudgeList) -> Verdict:
         """Returns the verdict in a result that anybody may have written.
 
-        task_id: None accepts the verdict of any task with this request. Raises InvalidCertificate.
+        task_id: None accepts the verdict of any task with this request. Raises InvalidInput
+        (invalid-certificate).
         """
         try:
             encoded = canonical_json(result["certificate"])
         except (TypeError, KeyError, ValueError):
-            raise InvalidCertificate(
+            raise InvalidInput(
                 f"The result of {self.task!r} has no certificate: no judges decided it. "
-                "Do not act on it."
+                "Do not act on it.",
+                code="invalid-certificate",
             ) from None
         certificate = Certificate.decode(encoded, judge_list)
         certificate.verify(judge_list)
@@ -137,8 +139,9 @@ class VerdictRequest:
             (is_answer(certificate.value), "has no answer"),
         ):
             if not matches:
-                raise InvalidCertificate(
-                    f"The certificate in the result of {self.task!r} {problem}. Do not act on it."
+                raise InvalidInput(
+                    f"The certificate in the result of {self.task!r} {problem}. Do not act on it.",
+                    code="invalid-certificate",
                 )
         return Verdict.of(certificate, read_dissent(result.get("dissent")))
 

@@ -21,7 +21,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
 
-from coordq.errors import InvalidRoutes
+from coordq.errors import InvalidInput
 from coordq.fleet.semantic.routes import TEXT_MAX
 from coordq.fleet.semantic.routes_file import RoutesFile, file_of, read_table, refuse
 from coordq.suggestions import did_you_mean
@@ -58,7 +58,10 @@ class LabelledSet:
 
 
 def read_labelled(path: Path) -> LabelledSet:
-    """Read a file of labelled texts. Raises InvalidRoutes with the place and what to write."""
+    """Read a file of labelled texts.
+
+    Raises InvalidInput (invalid-routes) with the place and what to write.
+    """
     data = read_table(path)
     parts = {kind: data.pop(kind, None) for kind in KINDS}
     routes = file_of(data, path, also=KINDS)
@@ -96,13 +99,14 @@ def _texts_by_route(path: Path, place: str, value: Any) -> dict[str, Any]:
     return value
 
 
-def unknown(labelled: LabelledSet, names: set[str]) -> InvalidRoutes | None:
+def unknown(labelled: LabelledSet, names: set[str]) -> InvalidInput | None:
     """The error when a text belongs to an unknown route; None when none does."""
     for one in labelled.texts:
         if one.route is not None and one.route not in names:
-            return InvalidRoutes(
+            return InvalidInput(
                 f"A text belongs to route {one.route!r}, which does not exist; there are: "
                 f"{join_names(sorted(names), 8) or 'none'}{did_you_mean(one.route, names)}",
+                code="invalid-routes",
                 route=one.route,
             )
     return None

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -32,7 +31,7 @@ from chaos.workload.self_mailbox import MESSAGES_PER_ROUND, SelfMailbox
 from coordq import new_id
 from coordq.bus.channel import LANES, shard_of_channel
 from coordq.client.operations.sessions import SessionSpeaker
-from coordq.errors import ChannelFull, SessionNotFound
+from coordq.errors import ChannelFull, NotFound, is_error, suppress_errors
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
@@ -195,7 +194,9 @@ class MessageProducer:
 
         try:
             said = retry_until_accepted(attempt)
-        except SessionNotFound:  # a failover has lost the session
+        except NotFound as error:  # a failover has lost the session
+            if not is_error(error, "session-not-found"):
+                raise
             self._session, self._turns = "", TURNS
             return
         self._acknowledged("turn-said", said.id, f"n~{self._session}", said.turn, requested_ms)
@@ -215,7 +216,7 @@ class MessageProducer:
     def _end(self, client: Client, session_id: str) -> None:
         """Closes a session; keeps it for later when some turns have no answer yet."""
         session = client.sessions.get(session_id)
-        with suppress(SessionNotFound):
+        with suppress_errors("session-not-found"):
             if retry_until_accepted(session.get).last_turn < 2 * TURNS:
                 self._finished_sessions.append(session_id)
             else:

@@ -16,7 +16,8 @@ RETRY_S: Final = 0.2
 def retry_until_accepted(attempt: Callable[[], T]) -> T:
     """Repeats a call until Redis has taken it.
 
-    Raises InvalidInput, and SessionNotFound: a session that a failover has lost does not return.
+    Raises InvalidInput, and NotFound (session-not-found): a session that a failover has lost does
+    not return.
     """
     while True:
         try:

@@ -17,7 +17,7 @@ from chaos.history.journal import Journal, monotonic_ms
 from chaos.workload.listeners import MANY_DELIVERIES, OVERTAKE_MS, PRODUCER_MAILBOX, VISIBILITY_S
 from chaos.workload.retry import retry_until_accepted
 from coordq.bus.consumer_group import ConsumerGroup
-from coordq.errors import AgentNotFound, GroupNotFound
+from coordq.errors import AgentNotFound, NotFound, is_error
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
@@ -79,7 +79,9 @@ class SelfMailbox:
     def _left(self, client: Client) -> int:
         try:
             view = client.bus.group(self.name)
-        except GroupNotFound:
+        except NotFound as error:
+            if not is_error(error, "group-not-found"):
+                raise
             return 0
         return view.unread_streams + view.in_flight
 
@@ -110,5 +112,7 @@ def _next(subscription: Subscription) -> Delivery | None:
     """Returns the next message; None when there is none, or the mailbox is gone."""
     try:
         return subscription.receive(0)
-    except GroupNotFound:
+    except NotFound as error:
+        if not is_error(error, "group-not-found"):
+            raise
         return None

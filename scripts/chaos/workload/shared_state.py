@@ -31,7 +31,7 @@ from coordq.client.memory.cold_tier import ColdTier
 from coordq.client.memory.tier_mover import TierMover
 from coordq.client.operations.run_operation import run_operation
 from coordq.client.sync_api.state.plan import Plan
-from coordq.errors import CoordqError, InvalidInput, MemoryEntryNotFound
+from coordq.errors import CoordqError, InvalidInput, NotFound, is_error
 
 PLAN: Final = "release"
 ITEM: Final = "shared"
@@ -186,7 +186,9 @@ class _MemoryUser:
             return sum(one.content == f"fact {fact}" for one in self._memory.search(str(fact)))
         try:
             return int(self._memory.get(self._ids[fact]).content == f"fact {fact}")
-        except MemoryEntryNotFound:
+        except NotFound as error:
+            if not is_error(error, "memory-entry-not-found"):
+                raise
             return 0
 
     def record_final(self) -> None:

@@ -13,12 +13,9 @@ import pytest
 import coordq
 from coordq.client.async_api import breakers as async_api_breakers
 from coordq.client.client import Client
-from coordq.errors import (
-    BreakerNotFound,
-    BreakerOpen,
-    BulkheadFull,
-)
+from coordq.errors import BreakerOpen, BulkheadFull
 from tests.fleet.breaker.breaker_helpers import pass_time
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
@@ -161,9 +158,9 @@ def test_an_operator_opens_closes_and_resets(client: Client) -> None:
 
 def test_an_unused_breaker_does_not_exist(client: Client) -> None:
     """Its state is reported as closed."""
-    with pytest.raises(BreakerNotFound, match="none yet"):
+    with raises_code("breaker-not-found", match="none yet"):
         client.breakers.get("api")
-    with pytest.raises(BreakerNotFound):
+    with raises_code("breaker-not-found"):
         client.breakers.reset("api")
 
     assert client.breakers.list() == ()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coordq.client.client import Client
-from coordq.errors import InvalidBreaker, InvalidName
+from tests.raising import raises_code
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ from coordq.errors import InvalidBreaker, InvalidName
 )
 def test_invalid_options_are_refused(client: Client, given: dict[str, Any]) -> None:
     """The error names the option, and the function is not called."""
-    with pytest.raises(InvalidBreaker) as caught:
+    with raises_code("invalid-breaker") as caught:
         client.breakers.call("api", lambda: pytest.fail("it was called"), **given)
 
     assert caught.value.field in given
@@ -39,5 +39,5 @@ def test_invalid_options_are_refused(client: Client, given: dict[str, Any]) -> N
 
 def test_a_subject_must_be_a_valid_name(client: Client) -> None:
     """A URL is not one."""
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         client.breakers.guard("https://example.org/")

@@ -10,9 +10,10 @@ import coordq
 from coordq import Client
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.client import registry_router
-from coordq.errors import ChannelFull, CoordqError, NoRoute, TopologyDenied
+from coordq.errors import ChannelFull, CoordqError, NoRoute
 from coordq.fleet.agents.registry import unregister_agent
 from tests.client.bus.mailbox_helpers import receive_bodies
+from tests.raising import raises_code
 
 CHARGE = "there is a wrong charge on my card"
 
@@ -218,7 +219,7 @@ def test_an_agent_denied_by_the_topology_is_skipped(fleet: Client) -> None:
     assert "in this star" in routed.skipped["ann"]
     fleet.topology.set("star", ["ann", "bob", "cas", "support"], hub="support")
     fleet.topology.view(max_age=0)
-    with pytest.raises(TopologyDenied, match="cas may not send to ann"):
+    with raises_code("topology-denied", match="cas may not send to ann"):
         fleet.bus.route(CHARGE, 1, sender="cas")
     assert fleet.bus.route(CHARGE, 2, sender="cas", fallback="support").fallback
     assert fleet.bus.route(CHARGE, 3).sent[0].to == "ann", "an anonymous sender may always send"

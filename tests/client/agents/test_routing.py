@@ -13,11 +13,12 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.client import registry_router
-from coordq.errors import InvalidArguments, InvalidRoutes, RedisUnreachable
+from coordq.errors import InvalidArguments, RedisUnreachable
 from coordq.fleet.agents.agent_profile import make_profile
 from coordq.fleet.agents.registry import register_agent
 from coordq.fleet.semantic.cache import RouteCacheOptions
 from coordq.similarity.lexical import LexicalEmbedder
+from tests.raising import raises_code
 
 
 @pytest.fixture
@@ -123,7 +124,7 @@ def test_invalid_input_changes_nothing(fleet: Client) -> None:
     fleet.routing.configure(routes={"choir": ["songs to sing"]})
     fleet.routing.route("sing songs")
 
-    with pytest.raises(InvalidRoutes):
+    with raises_code("invalid-routes"):
         fleet.routing.configure(routes={"choir": []})
     with pytest.raises(InvalidArguments):
         fleet.routing.route("")

@@ -10,7 +10,7 @@ import pytest
 import coordq
 from coordq import Topology
 from coordq.client.client import Client
-from coordq.errors import Conflict, InvalidOption, InvalidTopology, TopologyNotFound
+from coordq.errors import Conflict, InvalidOption
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.store import set_topology
 from tests.raising import raises_code
@@ -63,13 +63,13 @@ def test_members_default_to_all_online_agents(client: Client) -> None:
 
     assert client.topology.available_agents() == ["a", "b"]
     assert client.topology.set("mesh").topology == Topology("mesh", ("a", "b"))
-    with pytest.raises(InvalidTopology, match="complete"):
+    with raises_code("invalid-topology", match="complete"):
         client.topology.set(Topology("mesh", ("a",)), ["b"])
 
 
 def test_members_are_required_when_no_agent_is_online(client: Client) -> None:
     """An empty topology would block every agent that comes later."""
-    with pytest.raises(InvalidTopology, match="No agent is online"):
+    with raises_code("invalid-topology", match="No agent is online"):
         client.topology.set("mesh")
 
 
@@ -77,16 +77,16 @@ def test_a_refused_change_has_no_effect(client: Client) -> None:
     """The version stays the same after every kind of error."""
     client.topology.set("mesh", ["a", "b"])
     for refused, kind in (
-        (lambda: client.topology.set("ring", ["a", "b"]), InvalidTopology),
+        (lambda: client.topology.set("ring", ["a", "b"]), "invalid-topology"),
         (lambda: client.topology.set("mesh", ["a"], expected_version=0), Conflict),
         (lambda: client.topology.set("mesh", ["a"], expected_version="1"), InvalidOption),  # type: ignore[arg-type]
         (lambda: client.topology.set("mesh", ["a"], expected_version=True), InvalidOption),
         (lambda: client.topology.set("mesh", ["a"], by=5), InvalidOption),  # type: ignore[arg-type]
         (lambda: client.topology.clear(expected_version=7), Conflict),
         (lambda: client.topology.clear(reason=None), InvalidOption),  # type: ignore[arg-type]
-        (lambda: client.topology.restore(7), TopologyNotFound),
+        (lambda: client.topology.restore(7), "topology-not-found"),
         (lambda: client.topology.restore(1, expected_version=-1), InvalidOption),
-        (lambda: client.topology.plan("torus", ["a"]), InvalidTopology),
+        (lambda: client.topology.plan("torus", ["a"]), "invalid-topology"),
     ):
         with raises_code(kind):
             refused()

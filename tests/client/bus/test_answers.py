@@ -15,9 +15,10 @@ from coordq.client.operations.sessions import SessionSpeaker
 from coordq.client.request_reply import ReplyCollector
 from coordq.client.sync_api.sessions import Session
 from coordq.engine import keys
-from coordq.errors import AnswerRestarted, InvalidMessage, SessionClosed, SessionFull, WaitTimeout
+from coordq.errors import AnswerRestarted, WaitTimeout
 from coordq.work.handlers.wait_state import SavedState, Waits
 from tests.lua_keys import lua_key
+from tests.raising import raises_code
 
 ANSWER = st.tuples(st.sampled_from("gh"), st.text("ab", min_size=1, max_size=4))
 
@@ -77,7 +78,7 @@ def test_two_agents_that_ask_the_same_get_their_own_answers(client: Client) -> N
             new_run(client, session, name).ask("eve", "who am I?", timeout=0.01)
 
     for question in session.transcript():
-        with pytest.raises(InvalidMessage, match="asks eve"):
+        with raises_code("invalid-message", match="asks eve"):
             new_run(client, session, "bob").reply(question, "nobody")
         session.reply(question, question.speaker)
 
@@ -119,7 +120,7 @@ def test_sessions_that_are_over_need_no_supervisor(client: Client) -> None:
     sessions = [client.sessions.open(agent="ada") for _ in range(1000)]
     other = client.sessions.get(client.sessions.open(agent="bob").id, agent="ada")
     due = lua_key(keys.root(client.namespace, 0), "bus:sessions:due")
-    with pytest.raises(SessionFull):
+    with raises_code("session-full"):
         other.join()
 
     def make_idle() -> Session:
@@ -131,5 +132,5 @@ def test_sessions_that_are_over_need_no_supervisor(client: Client) -> None:
     make_idle()
     client.sessions.open(agent="ada")
     assert [turn.body for turn in make_idle().follow()] == [{"why": "idle"}]
-    with pytest.raises(SessionClosed, match="idle"):
+    with raises_code("session-closed", match="idle"):
         make_idle().say("late")

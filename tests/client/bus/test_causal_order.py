@@ -13,8 +13,9 @@ from coordq.causal_clock import MissingMessage
 from coordq.client.client import Client, connect
 from coordq.client.sync_api.delivery import Delivery
 from coordq.client.sync_api.subscription import Subscription
-from coordq.errors import ChannelFull, Conflict, CoordqError, GroupNotFound, RedisUnreachable
+from coordq.errors import ChannelFull, Conflict, CoordqError, RedisUnreachable
 from tests.client.bus.causal_helpers import LONG_TIMEOUT, now_ms, sharded, visibility_deadlines
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -366,7 +367,7 @@ def test_a_mailbox_and_broadcasts_are_read_in_order(client: Client) -> None:
 
 def test_a_missing_or_ordered_group_is_refused(client: Client) -> None:
     """The error comes before any message is read."""
-    with pytest.raises(GroupNotFound):
+    with raises_code("group-not-found"):
         client.bus.subscribe(group="nobody", order="causal")
     with client.bus.subscribe("t.x", group="g", ordered=True), pytest.raises(CoordqError) as no:
         client.bus.subscribe(group="g", order="causal")

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from coordq import Client, ConsumerGroup, connect, new_id
-from coordq.errors import ChannelFull, InvalidMessage, MessageNotFound
+from coordq.errors import ChannelFull
+from tests.raising import raises_code
 
 
 def states(client: Client, message_id: str) -> dict[str, str]:
@@ -84,9 +85,9 @@ def test_the_oldest_messages_are_forgotten(client: Client) -> None:
     sent = [client.bus.publish("t.x", n).id for n in range(470)]
 
     assert len(client.bus.delivery(sent[100]).missing) == 100
-    with pytest.raises(MessageNotFound):
+    with raises_code("message-not-found"):
         client.bus.delivery(sent[0])
-    with pytest.raises(InvalidMessage):
+    with raises_code("invalid-message"):
         client.bus.delivery("nonsense")
 
 

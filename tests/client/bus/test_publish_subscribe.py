@@ -12,8 +12,9 @@ import pytest
 
 from coordq.client.async_client import AsyncClient, connect_async
 from coordq.client.client import Client, connect
-from coordq.errors import AskFailed, GroupNotFound, RedisUnreachable, WaitTimeout
+from coordq.errors import AskFailed, RedisUnreachable, WaitTimeout
 from tests.client.bus.causal_helpers import now_ms
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.waiting import wait_until
 
@@ -174,7 +175,7 @@ def test_receiving_from_a_deleted_group_raises(client: Client, another: Client) 
     with client.bus.subscribe("t.*", group="g") as messages:
         another.bus.delete_group("g")
 
-        with pytest.raises(GroupNotFound):
+        with raises_code("group-not-found"):
             messages.receive(60)
 
 

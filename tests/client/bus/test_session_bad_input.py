@@ -8,14 +8,7 @@ import pytest
 
 from coordq.client.client import Client
 from coordq.client.sync_api.sessions import Session
-from coordq.errors import (
-    AgentNotFound,
-    CoordqError,
-    InvalidTopic,
-    NotParticipant,
-    SessionFull,
-    SessionNotFound,
-)
+from coordq.errors import AgentNotFound, CoordqError
 from coordq.ids import new_id
 from tests.client.bus.mailbox_helpers import NAMES, open_session, three_mailboxes
 from tests.raising import raises_code
@@ -37,9 +30,9 @@ BAD: dict[str, tuple[Mistake, str | type[CoordqError]]] = {
     ),
     "too many": (
         lambda c, _t: c.sessions.open("a", participants=NAMES, max_participants=2),
-        SessionFull,
+        "session-full",
     ),
-    "one more": (lambda c, t: c.sessions.get(t["ada"].id, agent="dan").join(), SessionFull),
+    "one more": (lambda c, t: c.sessions.get(t["ada"].id, agent="dan").join(), "session-full"),
     "an invalid name": (lambda c, _t: c.sessions.open("a", participants=["a b"]), CoordqError),
     "an invalid role": (
         lambda c, _t: c.sessions.open("a", participants={"ada": "a b"}),
@@ -50,28 +43,28 @@ BAD: dict[str, tuple[Mistake, str | type[CoordqError]]] = {
     "no turns": (lambda c, _t: c.sessions.open("a", max_turns=0), CoordqError),
     "too many turns": (lambda c, _t: c.sessions.open("a", max_turns=10**9), CoordqError),
     "a negative time": (lambda c, _t: c.sessions.open("a", idle_timeout=-1), CoordqError),
-    "an invalid id": (lambda c, _t: c.sessions.get("x"), SessionNotFound),
+    "an invalid id": (lambda c, _t: c.sessions.get("x"), "session-not-found"),
     "an unknown session": (
         lambda c, _t: c.sessions.get(new_id(0), agent="ada").say("?"),
-        SessionNotFound,
+        "session-not-found",
     ),
     "a non-participant": (
         lambda c, t: c.sessions.get(t["ada"].id, agent="dan").say("?"),
-        NotParticipant,
+        "not-participant",
     ),
     "no speaker": (lambda c, t: c.sessions.get(t["ada"].id).say("?"), CoordqError),
-    "to a non-participant": (lambda _c, t: t["ada"].say("?", to=["dan"]), NotParticipant),
+    "to a non-participant": (lambda _c, t: t["ada"].say("?", to=["dan"]), "not-participant"),
     "a reserved kind": (lambda _c, t: t["ada"].say("?", kind="closed"), CoordqError),
-    "more turns": (lambda _c, t: [t["ada"].say(n) for n in range(3)], SessionFull),
-    "more bytes": (lambda _c, t: t["ada"].say("x" * 3_000), SessionFull),
+    "more turns": (lambda _c, t: [t["ada"].say(n) for n in range(3)], "session-full"),
+    "more bytes": (lambda _c, t: t["ada"].say("x" * 3_000), "session-full"),
     "no JSON": (lambda _c, t: t["ada"].say({1, 2}), CoordqError),
-    "published instead": (lambda c, t: c.bus.publish("~" + t["ada"].id, "?"), InvalidTopic),
+    "published instead": (lambda c, t: c.bus.publish("~" + t["ada"].id, "?"), "invalid-topic"),
     "no offer": (lambda _c, t: t["bob"].accept(t["ada"].say("?").turn), CoordqError),
     "one's own offer": (lambda _c, t: t["ada"].accept(t["ada"].offer(7).turn), CoordqError),
     "an invalid turn": (lambda _c, t: t["bob"].accept(0), CoordqError),
     "a non-participant leaves": (
         lambda c, t: c.sessions.get(t["ada"].id, agent="dan").leave(),
-        NotParticipant,
+        "not-participant",
     ),
 }
 

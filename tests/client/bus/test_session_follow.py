@@ -10,9 +10,10 @@ import pytest
 
 from coordq.client.async_client import connect_async
 from coordq.client.client import Client
-from coordq.errors import CoordqError, SessionNotFound
+from coordq.errors import CoordqError
 from coordq.ids import new_id
 from tests.client.bus.mailbox_helpers import open_session, three_mailboxes
+from tests.raising import raises_code
 
 
 @pytest.fixture
@@ -89,5 +90,5 @@ def test_an_invalid_position_is_refused(client: Client, after: Any) -> None:
 
 def test_following_an_unknown_session_raises(client: Client) -> None:
     """The session may have been deleted after its retention."""
-    with pytest.raises(SessionNotFound):
+    with raises_code("session-not-found"):
         next(client.sessions.get(new_id()).follow())

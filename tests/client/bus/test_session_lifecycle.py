@@ -10,11 +10,6 @@ from coordq.bus.session import cleanup_sessions
 from coordq.client.client import Client
 from coordq.client.sync_api.subscription import Subscription
 from coordq.engine import keys
-from coordq.errors import (
-    NotParticipant,
-    SessionClosed,
-    SessionNotFound,
-)
 from tests.client.bus.mailbox_helpers import (
     NAMES,
     open_mailboxes,
@@ -23,6 +18,7 @@ from tests.client.bus.mailbox_helpers import (
     three_mailboxes,
 )
 from tests.lua_keys import lua_key
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 
@@ -72,7 +68,7 @@ def test_a_participant_that_left_receives_nothing(
     sessions["ada"].say("two")
 
     assert receive_bodies(mailboxes["bob"]) == []
-    with pytest.raises(NotParticipant):
+    with raises_code("not-participant"):
         sessions["bob"].say("still here?")
 
 
@@ -97,7 +93,7 @@ def test_pending_turns_are_delivered_after_the_close(
     sessions["ada"].close("done")
 
     assert receive_bodies(mailboxes["bob"]) == ["one", {"why": "done"}]
-    with pytest.raises(SessionClosed, match="done"):
+    with raises_code("session-closed", match="done"):
         sessions["bob"].say("wait")
 
 
@@ -119,7 +115,7 @@ def test_an_idle_session_is_closed_and_then_deleted(client: Client) -> None:
     make_due(client, session_id)
     assert client.engine.run(cleanup_sessions(0)).deleted == 1
 
-    with pytest.raises(SessionNotFound):
+    with raises_code("session-not-found"):
         sessions["ada"].get()
     root = keys.root(client.namespace, 0)
     left = client.engine.execute(0, "KEYS", f"{root}*{session_id}*".replace("{", "\\{"))
@@ -130,7 +126,7 @@ def test_a_turn_after_the_deadline_is_refused(client: Client) -> None:
     """The deadline does not depend on the periodic cleanup."""
     sessions = open_session(client, deadline=0.001)
 
-    with pytest.raises(SessionClosed, match="deadline"):
+    with raises_code("session-closed", match="deadline"):
         wait_until(lambda: sessions["ada"].say("late") is None, what="the deadline")
 
 

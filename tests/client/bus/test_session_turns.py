@@ -14,13 +14,7 @@ from coordq.client.operations.run_operation import run_operation
 from coordq.client.operations.sessions import SessionSpeaker, ask
 from coordq.client.sync_api.subscription import Subscription
 from coordq.engine import bus_keys, keys
-from coordq.errors import (
-    AskFailed,
-    Conflict,
-    CoordqError,
-    NotYourTurn,
-    WaitTimeout,
-)
+from coordq.errors import AskFailed, Conflict, CoordqError, WaitTimeout
 from tests.client.bus.mailbox_helpers import (
     NAMES,
     open_mailboxes,
@@ -29,6 +23,7 @@ from tests.client.bus.mailbox_helpers import (
     receive_one,
     three_mailboxes,
 )
+from tests.raising import raises_code
 from tests.waiting import wait_until
 
 
@@ -117,7 +112,7 @@ def test_round_robin_enforces_the_order_of_speakers(client: Client) -> None:
     """They speak in the order of joining, and the error names the next speaker."""
     sessions = open_session(client, order="round-robin")
 
-    with pytest.raises(NotYourTurn, match="turn of 'ada'"):
+    with raises_code("not-your-turn", match="turn of 'ada'"):
         sessions["bob"].say("me first")
     for name in (*NAMES, *NAMES):
         sessions[name].say(name)

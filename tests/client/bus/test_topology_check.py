@@ -10,8 +10,8 @@ import pytest
 
 from coordq import connect_async
 from coordq.client.client import Client
-from coordq.errors import InvalidMessage, TopologyDenied
 from tests.client.bus.mailbox_helpers import NAMES, receive_bodies, three_mailboxes
+from tests.raising import raises_code
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def test_an_agent_sends_along_the_links_of_the_topology(client: Client) -> None:
 
 def test_a_message_without_a_link_is_refused(client: Client) -> None:
     """The error names both agents, and nothing is sent."""
-    with pytest.raises(TopologyDenied, match="bob may not send to eve") as caught:
+    with raises_code("topology-denied", match="bob may not send to eve") as caught:
         client.bus.send("eve", "psst", sender="bob")
 
     assert caught.value.code == "topology-denied"
@@ -55,7 +55,7 @@ def test_one_denied_message_refuses_the_whole_batch(client: Client) -> None:
     """The sender in the envelope of each item is checked."""
     items: list[Any] = [("@ada", 1), ("@eve", 2, {"sender": "bob"})]
 
-    with pytest.raises(TopologyDenied):
+    with raises_code("topology-denied"):
         client.bus.publish_many(items)
     with client.bus.subscribe("@ada") as mailbox:
         assert receive_bodies(mailbox) == []
@@ -65,7 +65,7 @@ def test_malformed_items_are_still_refused(client: Client) -> None:
     """The topology check does not hide other errors."""
     bad: list[Any] = [7]
 
-    with pytest.raises(InvalidMessage, match="give"):
+    with raises_code("invalid-message", match="give"):
         client.bus.publish_many(bad, sender="bob")
 
 
@@ -82,7 +82,7 @@ def test_clearing_the_topology_allows_all_messages(client: Client) -> None:
 
 def test_requests_are_checked_too(client: Client) -> None:
     """Otherwise `ask` would bypass the topology."""
-    with pytest.raises(TopologyDenied):
+    with raises_code("topology-denied"):
         client.bus.ask("eve", "?", sender="bob", timeout=1)
 
 
@@ -94,9 +94,9 @@ def test_the_async_client_checks_the_topology(
     async def send() -> None:
         async with connect_async(redis_url, namespace=namespace) as async_client:
             await async_client.bus.send("ada", 1, sender="bob")
-            with pytest.raises(TopologyDenied):
+            with raises_code("topology-denied"):
                 await async_client.bus.send("eve", 2, sender="bob")
-            with pytest.raises(TopologyDenied):
+            with raises_code("topology-denied"):
                 await async_client.bus.publish_many([("@eve", 3)], sender="bob")
 
     asyncio.run(send())

@@ -11,7 +11,7 @@ import pytest
 
 from coordq.engine import scripts
 from coordq.engine.sync_engine import Engine, open_engine
-from coordq.errors import InvalidBreaker, InvalidInput, InvalidName, UnrecognizedData
+from coordq.errors import InvalidInput, UnrecognizedData
 from coordq.fleet.breaker import store
 from coordq.fleet.breaker.bulkhead import check_limit
 from coordq.fleet.breaker.retry_budget import RetryBudget
@@ -25,6 +25,7 @@ from tests.fleet.breaker.breaker_helpers import (
     request_call,
     still_window,
 )
+from tests.raising import raises_code
 from tests.servers import Server
 from tests.work.shard_client import ShardClient
 
@@ -361,7 +362,7 @@ def test_many_breakers_are_read_in_one_call(engine: Engine) -> None:
 )
 def test_invalid_thresholds_are_refused(given: dict[str, Any]) -> None:
     """The error names the field."""
-    with pytest.raises(InvalidBreaker) as caught:
+    with raises_code("invalid-breaker") as caught:
         make_thresholds(**given)
 
     assert caught.value.code == "invalid-breaker"
@@ -372,7 +373,7 @@ def test_invalid_thresholds_are_refused(given: dict[str, Any]) -> None:
 def test_invalid_subjects_are_refused(subject: Any) -> None:
     """They are used in keys and on command lines."""
     for call in (store.record_calls, store.get_breakers):
-        with pytest.raises(InvalidName):
+        with raises_code("invalid-name"):
             call(subject)
 
 

@@ -9,12 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.errors import InvalidInput, InvalidName, InvalidTopology
+from coordq.errors import InvalidInput
 from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.graph import articulation_points, find_cycle, make_graph
 from coordq.fleet.topology.metrics import measure
 from coordq.fleet.topology.topology import Pair, Topology, read_topology
 from coordq.fleet.topology.validate import check_topology, count_links, find_problems
+from tests.raising import raises_code
 
 AB = ("a", "b", "c", "d", "e", "f")
 
@@ -60,7 +61,7 @@ def test_problems_have_a_rule_and_agents(
     topology: Topology, rule: str, agents: tuple[str, ...]
 ) -> None:
     """A program reads these, a person the message."""
-    with pytest.raises(InvalidTopology) as caught:
+    with raises_code("invalid-topology") as caught:
         check_topology(topology)
 
     assert caught.value.code == "invalid-topology"
@@ -71,7 +72,7 @@ def test_problems_have_a_rule_and_agents(
 
 def test_all_problems_are_reported_at_once() -> None:
     """The message has the first one and counts the others."""
-    with pytest.raises(InvalidTopology, match="2 more wrong") as caught:
+    with raises_code("invalid-topology", match="2 more wrong") as caught:
         check_topology(graph("ab", "cd", "ee", members="abb"))
 
     rules = [one["rule"] for one in caught.value.problems]
@@ -122,14 +123,14 @@ def test_invalid_arguments_are_refused(
     kind: str, members: Any, options: dict[str, Any], words: str
 ) -> None:
     """Before anything is sent."""
-    with pytest.raises(InvalidTopology, match=words):
+    with raises_code("invalid-topology", match=words):
         make_topology(kind, members, **options)
 
 
 @pytest.mark.parametrize("name", ["", "a b", ":a", "x" * 101, None, 5])
 def test_invalid_names_are_refused(name: Any) -> None:
     """They are used on command lines and in keys."""
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         make_topology("mesh", [name])
 
 

@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from coordq.client.client import Client
-from coordq.errors import CoordqError, InvalidAgent, TaskFailed
+from coordq.errors import CoordqError, TaskFailed
 from coordq.runtime.executor.breaker_reporter import counts_as_failure
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.agent import Agent
 from coordq.work.stored_error import error_body
 from tests.fleet.breaker.breaker_helpers import pass_time, read_breaker
+from tests.raising import raises_code
 from tests.runtime.conftest import NewThreadWorker
 from tests.waiting import wait_until
 from tests.work.shard_client import ShardClient
@@ -174,5 +175,5 @@ def test_which_outcomes_count_as_failures(kind: str, reason: str, has_failed: bo
 @pytest.mark.parametrize("breaker", [1, "yes", None, {"failures": 3}])
 def test_invalid_breaker_argument_is_refused(breaker: Any) -> None:
     """Thresholds are set for the whole fleet with `client.breakers.set`, not by workers."""
-    with pytest.raises(InvalidAgent, match="breaker="):
+    with raises_code("invalid-agent", match="breaker="):
         Agent("ada", breaker=breaker)

@@ -8,14 +8,12 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-import pytest
-
-from coordq.errors import InvalidAgent
 from coordq.runtime.executor.executor import Executor
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.control_exceptions import Snooze
 from coordq.work.handlers.injection import Depends
 from tests.claims import agent_of, claim_of, end_of, error_of, executed, outcome_of
+from tests.raising import raises_code
 
 
 class Strange:
@@ -170,5 +168,5 @@ def test_unsupported_type_hint_is_refused_when_the_worker_starts() -> None:
 
     async def steps(executor: Executor) -> None: ...
 
-    with pytest.raises(InvalidAgent, match="'strange'"):
+    with raises_code("invalid-agent", match="'strange'"):
         executed(agent, steps)

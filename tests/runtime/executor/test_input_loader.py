@@ -13,11 +13,10 @@ import pytest
 from coordq.client.client import Client, connect
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
-from coordq.errors import UnrecognizedData
+from coordq.errors import UnrecognizedData, is_error
 from coordq.ids import new_id
 from coordq.runtime.executor.input_loader import InputLoader, needs_inputs
 from coordq.work.claim import Claim
-from coordq.work.flow.resolve_inputs import InputNotFound
 from tests.claims import claim_of
 from tests.lua_keys import lua_key
 from tests.servers import Server
@@ -113,7 +112,7 @@ def test_missing_input_affects_only_the_task_that_needs_it(client: Client) -> No
 
     missing, invalid, with_state, with_input = loaded(client, claims)
 
-    assert isinstance(missing, InputNotFound)
+    assert is_error(missing, "input-not-found")
     assert isinstance(invalid, UnrecognizedData)
     assert (with_state.saved_state.state, dict(with_state.saved_state.results)) == (
         {"at": 3},

@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import InvalidAgent, InvalidOption, NoDurableContext
+from coordq.errors import InvalidOption, Refused, is_error
 from coordq.runtime.executor.executor import Executor
 from coordq.work.finish import TaskOutcome
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.batch import Batch
 from coordq.work.handlers.context import Context
 from tests.claims import claim_of, error_of, executed
+from tests.raising import raises_code
 
 
 def refuse_default(text: list[str] = []) -> None:  # noqa: B006 - refused for that
@@ -36,7 +37,7 @@ def refuse_extra(text: list[str], **more: Any) -> None:
 @pytest.mark.parametrize("fn", [refuse_default, refuse_text, refuse_nothing, refuse_extra])
 def test_unsuitable_function_is_refused(fn: Callable[..., Any]) -> None:
     """The error is raised where the function is defined."""
-    with pytest.raises(InvalidAgent, match=fn.__name__):
+    with raises_code("invalid-agent", match=fn.__name__):
         Agent("a").task(batch=Batch(size=3))(fn)
 
 
@@ -64,7 +65,7 @@ def test_invalid_batch_argument_is_refused() -> None:
     def fine(n: list[int]) -> None: ...
 
     for options in ({"batch": 100}, {"batch": Batch(), "isolation": "process"}):
-        with pytest.raises(InvalidAgent, match="batch"):
+        with raises_code("invalid-agent", match="batch"):
             agent.task(**options)(refuse_text if "isolation" in options else fine)
 
 
@@ -105,14 +106,16 @@ def test_durable_features_are_refused_in_a_batch(
 ) -> None:
     """They belong to one task. The error tells what to do instead."""
     agent = Agent("a")
-    raised: list[NoDurableContext] = []
+    raised: list[Refused] = []
 
     @agent.task(batch=Batch(size=2, delay=60))
     async def embed(ctx: Context, text: list[str]) -> None:
         assert text == ["0", "1"]
         try:
             await ask(ctx)
-        except NoDurableContext as error:
+        except Refused as error:
+            if not is_error(error, "no-durable-context"):
+                raise
             raised.append(error)
             raise
 

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from coordq.errors import InvalidAgent
+from coordq.errors import InvalidInput
 from coordq.runtime.executor import loader
 from coordq.runtime.executor.import_paths import APP
 from coordq.runtime.executor.loader import Loaded, builtin_workers, load, source_files
+from tests.raising import raises_code
 
 ECHO = """
 from coordq import Agent
@@ -208,9 +209,9 @@ def test_modules_have_the_same_names_in_a_spawned_process(folder: Path) -> None:
 # -- refused targets ------------------------------------------------------------------------------
 
 
-def refused(target: str | Path) -> InvalidAgent:
+def refused(target: str | Path) -> InvalidInput:
     before, path = private_modules(), list(sys.path)
-    with pytest.raises(InvalidAgent) as caught:
+    with raises_code("invalid-agent") as caught:
         load([str(target)])
     assert private_modules() == before
     assert sys.path == path
@@ -363,7 +364,7 @@ def test_refused_folder_can_be_loaded_after_a_correction(folder: Path) -> None:
 
 def test_missing_target_is_refused() -> None:
     """The command line has a default instead."""
-    with pytest.raises(InvalidAgent):
+    with raises_code("invalid-agent"):
         load([])
 
 

@@ -12,13 +12,14 @@ from typing import Any
 import pytest
 
 from coordq.client.client import Client
-from coordq.errors import InvalidAgent, TaskFailed
+from coordq.errors import TaskFailed
 from coordq.runtime.executor.result_validation import _verdict, saved_result
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.batch import Batch
 from coordq.work.handlers.wait_state import SavedState
 from coordq.work.task import TaskState
 from tests.claims import claim_of
+from tests.raising import raises_code
 from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until
 
@@ -191,5 +192,5 @@ def test_invalid_validation_is_refused(options: dict[str, Any], words: str) -> N
     """The author learns of it when the file is loaded."""
     agent = Agent("ada", role="writer")
 
-    with pytest.raises(InvalidAgent, match=words):
+    with raises_code("invalid-agent", match=words):
         agent.task(**options)(write_lines)

@@ -11,7 +11,8 @@ import pytest
 from coordq import new_id
 from coordq.bus.reply import reply
 from coordq.client.client import Client, connect
-from coordq.errors import AnswerRestarted, HopLimitExceeded, QuestionCycle
+from coordq.errors import AnswerRestarted, AskFailed, is_error
+from tests.raising import raises_code
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until
 
@@ -208,7 +209,7 @@ def test_a_circle_of_questions_is_refused_with_the_way_round(
     client: Client, name: str, to: str
 ) -> None:
     """The first asker learns it, too."""
-    with pytest.raises(QuestionCycle, match=f"bob -> {name} -> ada -> bob"):
+    with raises_code("question-cycle", match=f"bob -> {name} -> ada -> bob"):
         client.bus.ask(to, ["ada", "bob", to], timeout=120)
 
 
@@ -240,7 +241,7 @@ def test_endless_ping_pong_ends_as_a_dead_letter(client: Client) -> None:
 
 def test_the_first_asker_learns_of_the_hop_limit(client: Client) -> None:
     """Retries at each level would multiply the questions."""
-    with pytest.raises(HopLimitExceeded, match="5 hops"):
+    with raises_code("hop-limit-exceeded", match="5 hops"):
         client.bus.ask("ada", ["bob", "ada"] * 3, timeout=120)
 
 
@@ -282,7 +283,9 @@ def test_a_cycle_through_a_task_is_refused(client: Client, kind: str) -> None:
     """The listener waits for a task that asks it. Either wait may be the newer one."""
     try:
         said = client.bus.ask("ada", 1, kind=kind, timeout=120)
-    except QuestionCycle as error:
+    except AskFailed as error:
+        if not is_error(error, "question-cycle"):
+            raise
         said = str(error)
 
     assert "task asks_back -> ada" in said

@@ -11,8 +11,9 @@ import pytest
 
 from coordq.client.client import Client
 from coordq.engine import keys
-from coordq.errors import Conflict, CoordqError, FleetNotFound, InvalidOption
+from coordq.errors import Conflict, CoordqError, InvalidOption
 from coordq.fleet.spawner_registry import reply_inbox_name, send_spawner_command
+from tests.raising import raises_code
 from tests.runtime.conftest import NewSpawner
 from tests.runtime.spawner_process import GROUP, SpawnerProcess, events
 from tests.runtime.worker_process import started
@@ -117,9 +118,9 @@ def idle_spawner(new_spawner: NewSpawner) -> SpawnerProcess:
 
 def test_invalid_commands_are_refused(idle_spawner: SpawnerProcess) -> None:
     """Nothing is changed."""
-    with pytest.raises(FleetNotFound, match="no group 'mail'; it has: web, auto"):
+    with raises_code("fleet-not-found", match="no group 'mail'; it has: web, auto"):
         idle_spawner.order(do="drain", group="mail")
-    with pytest.raises(FleetNotFound, match="no group 'mail'"):
+    with raises_code("fleet-not-found", match="no group 'mail'"):
         idle_spawner.order(do="scale", sizes={"web": 1, "mail": 1})
     with pytest.raises(InvalidOption, match="between 0 and 3; 4 is outside"):
         idle_spawner.order(do="scale", sizes={"auto": 4})
@@ -165,7 +166,7 @@ def test_spawner_ends_with_the_command_down(idle_spawner: SpawnerProcess) -> Non
     """The reply arrives when all workers have ended."""
     assert idle_spawner.order(do="down")[0] == "down"
     assert idle_spawner.wait() == 0
-    with pytest.raises(FleetNotFound, match="No fleet runs"):
+    with raises_code("fleet-not-found", match="No fleet runs"):
         idle_spawner.order(do="down")
 
 

@@ -10,7 +10,7 @@ from coordq.bus.consumer_group import ConsumerGroup
 from coordq.client.client import Client
 from coordq.engine import keys
 from coordq.engine.async_engine import open_async_engine
-from coordq.errors import SessionNotFound, StaleEpoch
+from coordq.errors import StaleEpoch
 from coordq.fleet.election import publish_epoch
 from coordq.runtime.supervisor.bus_janitor import PAGE_PAUSE_S, WALK_EVERY_S, BusJanitor
 from coordq.runtime.supervisor.service_list import services
@@ -18,6 +18,7 @@ from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.term import LeadershipTerm
 from tests.bus.bus_shard import BusShard
 from tests.lua_keys import lua_key
+from tests.raising import raises_code
 
 
 @pytest.fixture
@@ -89,7 +90,7 @@ def test_idle_session_is_closed_and_deleted_later(
     expire(client, session.id)
     clean(bus, redis_url, janitor)
 
-    with pytest.raises(SessionNotFound):
+    with raises_code("session-not-found"):
         session.get()
     stats = janitor.stats()
     assert (stats["sessions_closed"], stats["sessions_deleted"]) == (1, 1)

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from coordq import Agent, Client
-from coordq.errors import Conflict, InvalidAgent, InvalidArguments
+from coordq.errors import Conflict, InvalidArguments
+from tests.raising import raises_code
 from tests.runtime.conftest import NewSupervisor, NewWorker
 from tests.waiting import wait_until
 
@@ -79,7 +80,7 @@ def test_a_deploy_replaces_and_deletes_and_an_old_worker_does_not_undo_it(
 )
 def test_a_wrong_declaration_is_refused_at_import(schedule: Any) -> None:
     """Nobody should learn of a mistake from a report that did not come."""
-    with pytest.raises(InvalidAgent, match="task 'report'"):
+    with raises_code("invalid-agent", match="task 'report'"):
         Agent("a").task(schedule=schedule)(report)
 
 
@@ -88,7 +89,7 @@ def test_missing_arguments_are_refused_when_the_worker_starts() -> None:
     agent = Agent("a")
     agent.task(schedule=timedelta(hours=1))(report)
 
-    with pytest.raises(InvalidAgent, match="days"):
+    with raises_code("invalid-agent", match="days"):
         agent.prepare()
 
 

@@ -14,9 +14,10 @@ import pytest
 
 from coordq.client.client import Client
 from coordq.engine import keys
-from coordq.errors import InvalidName, InvalidOption, RedisUnreachable
+from coordq.errors import InvalidOption, RedisUnreachable
 from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.start import run_worker
+from tests.raising import raises_code
 from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess, started
 from tests.servers import Server
@@ -302,7 +303,7 @@ def test_invalid_settings_are_refused_before_the_start() -> None:
     ):
         with pytest.raises(InvalidOption):
             run_worker(WorkerSettings(**{"targets": ("x.py",), **wrong}))  # type: ignore[arg-type]
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         run_worker(WorkerSettings(targets=("x.py",), queues=(("no spaces", 1),)))
 
 

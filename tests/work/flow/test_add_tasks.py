@@ -6,18 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from coordq.errors import (
-    Conflict,
-    DependencyCycle,
-    FlowEnded,
-    FlowNotFound,
-    StaleClaim,
-    TaskNotFound,
-)
+from coordq.errors import Conflict, FlowNotFound, StaleClaim, TaskNotFound
 from coordq.ids import new_id
 from coordq.work.flow import store
 from coordq.work.flow.plan import Edge
 from coordq.work.flow.status.queries import get_graph_page
+from tests.raising import raises_code
 from tests.work.flow_client import FlowClient, after, plan, step
 from tests.work.shard_client import ShardClient, task_request
 
@@ -110,7 +104,7 @@ def test_a_cycle_is_refused_with_its_path(flows: FlowClient) -> None:
     submitted = flows.start(root, first, second, third)
     before = flows.shard.dump()
 
-    with pytest.raises(DependencyCycle) as refused:
+    with raises_code("dependency-cycle") as refused:
         flows.add_tasks(submitted, links=[(first, after(third))])
 
     assert refused.value.facts["path"] == [third.id, second.id, first.id, third.id]
@@ -126,9 +120,9 @@ def test_a_cycle_through_new_tasks_is_refused(flows: FlowClient) -> None:
     new = step("new", second)
     before = flows.shard.dump()
 
-    with pytest.raises(DependencyCycle):
+    with raises_code("dependency-cycle"):
         flows.add_tasks(submitted, new, links=[(first, after(new))])
-    with pytest.raises(DependencyCycle):
+    with raises_code("dependency-cycle"):
         flows.add_tasks(submitted, links=[(first, after(first))])
 
     assert flows.shard.dump() == before
@@ -154,7 +148,7 @@ def test_invalid_additions_are_refused(flows: FlowClient) -> None:
     assert flows.shard.dump() == before
 
     flows.finish(claimed)
-    with pytest.raises(FlowEnded):
+    with raises_code("flow-ended"):
         flows.add_tasks(submitted, step("new"))
 
 

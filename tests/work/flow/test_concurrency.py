@@ -11,7 +11,7 @@ import pytest
 
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import open_engine
-from coordq.errors import Conflict, FlowEnded
+from coordq.errors import Conflict, Refused, is_error
 from coordq.work.cancel import cancel_task
 from coordq.work.claim import Claim
 from coordq.work.finish import TaskOutcome, finish
@@ -45,7 +45,9 @@ def run_together(redis_url: str, shard: ShardClient, *parts: Part) -> list[Any]:
             gate.wait(30)
             try:
                 results[number] = part(mine)
-            except (Conflict, FlowEnded) as refused:
+            except Refused as refused:
+                if not is_error(refused, Conflict, "flow-ended"):
+                    raise
                 results[number] = refused
 
     threads = [threading.Thread(target=play, args=pair) for pair in enumerate(parts)]
@@ -169,7 +171,7 @@ def test_tasks_are_added_completely_or_not_at_all(flows: FlowClient, redis_url: 
             run(call),
         )
 
-        refused = isinstance(results[1], FlowEnded)
+        refused = is_error(results[1], "flow-ended")
         grown[not refused] += 1
         if not refused:
             flows.end("new")

@@ -10,10 +10,10 @@ import pytest
 
 import coordq
 from coordq import Agent, Context, Flow, Reject
-from coordq.errors import FlowEnded
 from coordq.testing import run_burst
 from coordq.work.flow import store
 from coordq.work.flow.plan import FlowPlan, PlannedStep
+from tests.raising import raises_code
 from tests.work.audit.planted_errors import run_audit
 from tests.work.flow_client import FlowClient, after, step
 from tests.work.shard_client import ShardClient
@@ -199,7 +199,7 @@ def test_nothing_changes_the_outcome_that_a_callback_tells(flows: FlowClient) ->
     flows.retry(flow)
     flows.end("only")
 
-    with pytest.raises(FlowEnded):
+    with raises_code("flow-ended"):
         flows.add_tasks(flow, step("late"))
     flows.cancel(flow, limit=1)
 

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from coordq.errors import Conflict, FlowEnded, FlowNotFound
+from coordq.errors import Conflict, FlowNotFound
 from coordq.work.flow.status.queries import get_flow
+from tests.raising import raises_code
 from tests.work.flow_client import FlowClient, after, plan, step
 from tests.work.shard_client import ShardClient
 
@@ -56,7 +57,7 @@ def test_a_cancelled_flow_ends_with_its_running_tasks(flows: FlowClient, limit: 
     assert flows.shard.task(runs.id).cancel_requested
     flows.finish(claims["runs"], "cancelled")
     assert flows.outcome(submitted) == "cancelled"
-    with pytest.raises(FlowEnded):
+    with raises_code("flow-ended"):
         flows.cancel(submitted)
 
 

@@ -9,7 +9,8 @@ import pytest
 
 from coordq.errors import InvalidArguments
 from coordq.ids import new_id
-from coordq.work.flow.resolve_inputs import INPUTS_MARKER, InputNotFound, read_outcome, resolve
+from coordq.work.flow.resolve_inputs import INPUTS_MARKER, read_outcome, resolve
+from tests.raising import raises_code
 
 A, B, C = new_id(), new_id(), new_id()
 FAILED = {"type": "ValueError", "message": "no", "reason": "exception"}
@@ -89,7 +90,7 @@ def test_results_of_a_map_are_found_by_their_ids() -> None:
 @pytest.mark.parametrize("mark", ["", "?", "!"])
 def test_a_missing_record_is_an_error(mark: str) -> None:
     """Nobody knows whether it had a result."""
-    with pytest.raises(InputNotFound, match=A) as gone:
+    with raises_code("input-not-found", match=A) as gone:
         resolved({"$from": {"page": A + mark}}, {})
 
     assert (gone.value.code, gone.value.facts["id"]) == ("input-not-found", A)
@@ -97,7 +98,7 @@ def test_a_missing_record_is_an_error(mark: str) -> None:
 
 def test_a_missing_fallback_is_an_error() -> None:
     """Its result would count."""
-    with pytest.raises(InputNotFound, match=B):
+    with raises_code("input-not-found", match=B):
         resolved({"$from": {"page": A}}, {A: record("f", FAILED, instead=B)})
 
 

@@ -9,15 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordq.engine.call import Call
-from coordq.errors import (
-    Conflict,
-    DependencyCycle,
-    DuplicateTask,
-    FlowEnded,
-    FlowNotFound,
-    StaleClaim,
-    TaskNotFound,
-)
+from coordq.errors import Conflict, DuplicateTask, FlowNotFound, StaleClaim, TaskNotFound
 from coordq.ids import new_id
 from coordq.work.finish import TaskOutcome
 from coordq.work.flow import store
@@ -138,7 +130,7 @@ def test_refused_tasks_leave_nothing(flows: FlowClient) -> None:
         (add_calls(submitted, many_steps(Edge(new_id()))), TaskNotFound),
         (
             add_calls(submitted, steps, (waits, after(steps[-1])), (waits, after(steps[1]))),
-            DependencyCycle,
+            "dependency-cycle",
         ),
         (add_calls(submitted, many_steps(), member=f"{over.id}|1"), StaleClaim),
         (add_calls(replace(submitted, id=new_id()), many_steps()), FlowNotFound),
@@ -171,7 +163,7 @@ def test_nothing_is_added_to_an_ended_flow(flows: FlowClient) -> None:
     run_all(flows, staging)
     flows.end("root")
 
-    with pytest.raises(FlowEnded):
+    with raises_code("flow-ended"):
         flows.run(last)
 
     assert flows.fields(submitted)["total"] == "1"

@@ -15,7 +15,7 @@ import pytest
 
 from coordq.client.async_client import connect_async
 from coordq.client.client import Client, connect
-from coordq.errors import InvalidArguments, InvalidOption, InvalidTime, UnrecognizedData
+from coordq.errors import InvalidArguments, InvalidOption, UnrecognizedData
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.backoff import Backoff
 from coordq.work.handlers.context import Context
@@ -156,9 +156,9 @@ def test_bad_arguments_are_refused_before_anything_is_sent(client: Client, names
     [
         ({"priorty": "high"}, InvalidOption),
         ({"priority": "urgent"}, InvalidOption),
-        ({"delay": -1}, InvalidTime),
-        ({"delay": float("nan")}, InvalidTime),
-        ({"timeout": "soon"}, InvalidTime),
+        ({"delay": -1}, "invalid-time"),
+        ({"delay": float("nan")}, "invalid-time"),
+        ({"timeout": "soon"}, "invalid-time"),
         ({"max_attempts": 0}, InvalidOption),
     ],
 )

@@ -10,9 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordq.errors import InvalidOption, InvalidTime
+from coordq.errors import InvalidOption
 from coordq.work.handlers.backoff import DELAY_MAX_S, FACTOR_MAX, Backoff
 from coordq.work.handlers.control_exceptions import Reject, Retry, Snooze
+from tests.raising import raises_code
 
 delays = st.floats(0, DELAY_MAX_S)
 jitters = st.sampled_from(["full", "equal", "none"])
@@ -162,10 +163,10 @@ def test_an_invalid_encoded_policy_is_refused(text: str) -> None:
 @pytest.mark.parametrize("wrong", [-1, float("nan"), float("inf"), "5", True, 1e12, None])
 def test_a_control_exception_with_an_invalid_delay_is_refused(wrong: Any) -> None:
     """The handler fails with a clear message instead of sleeping for ever."""
-    with pytest.raises(InvalidTime):
+    with raises_code("invalid-time"):
         Snooze(wrong)
     if wrong is not None:
-        with pytest.raises(InvalidTime):
+        with raises_code("invalid-time"):
             Retry(wrong)
 
 

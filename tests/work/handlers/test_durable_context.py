@@ -14,9 +14,6 @@ from coordq.errors import (
     ApprovalRejected,
     CoordqError,
     InvalidInput,
-    InvalidName,
-    InvalidTime,
-    NoDurableContext,
     PayloadTooLarge,
     TaskCancelled,
     TaskFailed,
@@ -34,6 +31,7 @@ from coordq.work.handlers.wait_state import (
     task_error,
 )
 from tests.claims import claim_of
+from tests.raising import raises_code
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**53), 2**53) | st.text(max_size=20),
@@ -132,7 +130,7 @@ def test_only_the_first_wait_of_a_run_counts() -> None:
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "soon", True, 400 * 86_400])
 def test_an_invalid_duration_is_refused(timeout: Any) -> None:
     """As in Snooze and Retry."""
-    with pytest.raises(InvalidTime):
+    with raises_code("invalid-time"):
         context().sleep(timeout)
 
 
@@ -164,7 +162,7 @@ def test_invalid_calls_are_refused_in_the_handler(ask: Any) -> None:
 @pytest.mark.parametrize("name", ["", "two words", None, "-x"])
 def test_a_signal_needs_a_valid_name(name: Any) -> None:
     """It becomes a part of a key, and of command lines."""
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         context().wait_signal(name)
 
 
@@ -173,7 +171,7 @@ def test_a_context_without_a_worker_raises_an_error(ask: str) -> None:
     """The handler was called by hand, or for a batch."""
     given = {"wait_for": new_id(), "sleep": 1}.get(ask, "name")
 
-    with pytest.raises(NoDurableContext, match="not available here"):
+    with raises_code("no-durable-context", match="not available here"):
         getattr(Context(claim_of("n")), ask)(given)
 
 

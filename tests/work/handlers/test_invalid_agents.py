@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from pydantic import Field
 
-from coordq.errors import InvalidAgent
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import Depends
+from tests.raising import raises_code
 
 agent = Agent("b")
 
@@ -82,7 +82,7 @@ def test_an_invalid_task_is_refused_when_it_is_defined(wrong: Any, problem: str)
     """The message says what to do instead, and the agent stays unchanged."""
     fresh = Agent("a")
 
-    with pytest.raises(InvalidAgent, match=problem):
+    with raises_code("invalid-agent", match=problem):
         fresh.task(wrong)
     assert fresh.handlers == {}
 
@@ -114,10 +114,10 @@ def test_an_invalid_task_is_refused_when_it_is_defined(wrong: Any, problem: str)
     ],
 )
 def test_invalid_options_are_refused_when_defining(options: dict[str, Any], problem: str) -> None:
-    """The error is an InvalidAgent, so a worker that loads the file can say where it is."""
+    """The error is an InvalidInput, so a worker that loads the file can say where it is."""
     fresh = Agent("a")
 
-    with pytest.raises(InvalidAgent, match=problem):
+    with raises_code("invalid-agent", match=problem):
         fresh.task(**options)(plain)
     assert fresh.handlers == {}
 
@@ -144,7 +144,7 @@ def test_an_invalid_agent_is_refused(settings: dict[str, Any], problem: str) -> 
     """Its names become parts of keys and command lines."""
     given = {"name": "a", **settings}
 
-    with pytest.raises(InvalidAgent, match=problem):
+    with raises_code("invalid-agent", match=problem):
         Agent(given.pop("name"), **given)
 
 
@@ -153,7 +153,7 @@ def test_two_tasks_of_one_name_are_refused() -> None:
     fresh = Agent("a")
     fresh.task(plain)
 
-    with pytest.raises(InvalidAgent, match="has a task 'plain' already"):
+    with raises_code("invalid-agent", match="has a task 'plain' already"):
         fresh.task(plain)
 
 
@@ -162,5 +162,5 @@ def test_an_isolated_task_must_be_importable() -> None:
 
     def local() -> None: ...
 
-    with pytest.raises(InvalidAgent, match="top level"):
+    with raises_code("invalid-agent", match="top level"):
         Agent("a").task(isolation="process")(local)

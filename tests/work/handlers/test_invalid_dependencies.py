@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import pytest
 
-from coordq.errors import InvalidAgent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.injection import Depends, make_plan
+from tests.raising import raises_code
 
 
 def function() -> str:
@@ -56,7 +56,7 @@ class Unhashable:
 )
 def test_an_invalid_dependency_is_refused(make: Callable[[], Any], problem: str) -> None:
     """The error appears at definition, not when the first task runs."""
-    with pytest.raises(InvalidAgent, match=problem):
+    with raises_code("invalid-agent", match=problem):
         make_plan({"it": make()})
 
 
@@ -71,5 +71,5 @@ def test_a_cycle_is_refused_with_its_members() -> None:
     hen.__annotations__["it"] = Annotated[Any, Depends(egg)]
     egg.__annotations__["it"] = Annotated[Any, Depends(hen)]
 
-    with pytest.raises(InvalidAgent, match="hen -> egg -> hen"):
+    with raises_code("invalid-agent", match="hen -> egg -> hen"):
         make_plan({"it": Depends(hen)})

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from coordq import Agent
-from coordq.errors import InvalidAgent, InvalidArguments
+from coordq.errors import InvalidArguments
 from coordq.work.handlers.listener import find_listener
+from tests.raising import raises_code
 
 Make = Callable[[Any], Any]
 
@@ -144,5 +145,5 @@ def test_an_invalid_listener_is_refused(case: str) -> None:
     """At import, not when the first message arrives."""
     make, said = BAD[case]
 
-    with pytest.raises(InvalidAgent, match=said):
+    with raises_code("invalid-agent", match=said):
         make(Agent("ada"))

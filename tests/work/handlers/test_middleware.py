@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 
 from coordq.client.client import connect
-from coordq.errors import InvalidAgent, InvalidInput
+from coordq.errors import InvalidInput
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.control_exceptions import ControlException, Reject, Retry, Snooze
 from coordq.work.handlers.middleware import Hooks, Middleware, OutgoingTask
 from tests.claims import claim_of, error_of, executed, outcome_of
+from tests.raising import raises_code
 
 
 class Recorder(Middleware):
@@ -342,5 +343,5 @@ class Misspelt(Middleware):
 )
 def test_invalid_middleware_is_refused(middleware: Any, problem: str) -> None:
     """When the agent is defined."""
-    with pytest.raises(InvalidAgent, match=problem):
+    with raises_code("invalid-agent", match=problem):
         Agent("a", middleware=middleware)

@@ -19,11 +19,11 @@ from pydantic import AfterValidator, AliasPath, BaseModel, Field, SecretStr, cre
 from typing_extensions import TypedDict
 
 from coordq.bus import body
-from coordq.errors import InvalidArguments, InvalidInput, InvalidMessage
+from coordq.errors import InvalidArguments, InvalidInput, is_error
 from coordq.work.handlers.signature import Signature
-from coordq.work.handlers.type_codec import ResultNotJSON
 from coordq.work.handlers.wait_state import dump_checkpoint
 from coordq.work.payload import dump_args
+from tests.raising import raises_code
 
 Color = Enum("Color", {"RED": "red", "BLUE": 2})
 Rights = Flag("Rights", ["READ", "WRITE"])
@@ -169,7 +169,9 @@ def test_a_value_arrives_equal_or_is_refused(sample: Sample, kinds: list[Any]) -
     ):
         try:
             write(sample.value)
-        except (InvalidArguments, ResultNotJSON):
+        except InvalidInput as error:
+            if not is_error(error, InvalidArguments, "result-not-json"):
+                raise
             assert not sample.must_arrive
         else:
             assert carry(signature, sample.value) == sample.value
@@ -195,7 +197,7 @@ def test_a_refusal_names_the_place_and_the_cause(hint: Any, value: Any, problem:
 
     with pytest.raises(InvalidArguments, match=problem) as caught:
         signature.bind((value,), {})
-    with pytest.raises(ResultNotJSON, match=problem):
+    with raises_code("result-not-json", match=problem):
         signature.dump_result(value)
 
     assert caught.value.parameter == "it"
@@ -259,11 +261,11 @@ def test_without_a_hint_only_json_is_accepted(value: Any) -> None:
         sign(Any).bind(([value],), {})
     with pytest.raises(InvalidInput):
         dump_checkpoint("task", {"at": value})
-    with pytest.raises(InvalidMessage):
+    with raises_code("invalid-message"):
         body.dump({"at": value})
 
 
 def test_a_result_that_no_reader_could_parse_is_refused() -> None:
     """Python writes longer integers than it reads."""
-    with pytest.raises(ResultNotJSON, match="digits"):
+    with raises_code("result-not-json", match="digits"):
         sign(int).dump_result(10**5000)

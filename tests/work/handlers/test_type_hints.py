@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from coordq.errors import InvalidAgent, UnrecognizedData
+from coordq.errors import UnrecognizedData
 from coordq.work.handlers.signature import Signature
-from coordq.work.handlers.type_codec import ResultNotJSON
+from tests.raising import raises_code
 from tests.work.handlers.invalid_values import cyclic, deep
 
 
@@ -60,7 +60,7 @@ def test_a_result_that_is_not_json_has_its_own_error(value: Any) -> None:
     def typed() -> Page | Point: ...  # type: ignore[empty-body]
 
     for handler in (untyped, typed):
-        with pytest.raises(ResultNotJSON, match=handler.__name__):
+        with raises_code("result-not-json", match=handler.__name__):
             sign(handler).dump_result(value)
 
 
@@ -94,7 +94,7 @@ def test_an_unusable_hint_is_refused_by_name() -> None:
     def handler(fine: int, strange: Strange) -> None: ...
 
     signature = Signature(handler, task="handler", names=locals())
-    with pytest.raises(InvalidAgent, match="'strange'"):
+    with raises_code("invalid-agent", match="'strange'"):
         signature.prepare()
 
 
@@ -116,7 +116,7 @@ def test_an_undefined_name_is_refused() -> None:
 
     def handler(never: Never) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    with pytest.raises(InvalidAgent, match="Never"):
+    with raises_code("invalid-agent", match="Never"):
         sign(handler).prepare()
 
 

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import InvalidInput, InvalidLimit, InvalidName
+from coordq.errors import InvalidInput
 from coordq.work.handlers.control_exceptions import RateLimited
 from coordq.work.limits.limit import Limit, check_units, encode_limit_name, make_limit, read_limit
+from tests.raising import raises_code
 from tests.work.shard_client import task_request
 
 BAD: list[tuple[str, dict[str, Any], str]] = [
@@ -60,7 +61,7 @@ BAD: list[tuple[str, dict[str, Any], str]] = [
 @pytest.mark.parametrize(("name", "given", "words"), BAD)
 def test_an_invalid_limit_is_refused(name: str, given: dict[str, Any], words: str) -> None:
     """With a stable code."""
-    with pytest.raises(InvalidLimit, match=words) as caught:
+    with raises_code("invalid-limit", match=words) as caught:
         make_limit(name, **given)
 
     assert caught.value.code == "invalid-limit"
@@ -69,7 +70,7 @@ def test_an_invalid_limit_is_refused(name: str, given: dict[str, Any], words: st
 @pytest.mark.parametrize("name", ["", " x", "x y", ":x", "-x", "x" * 101])
 def test_a_limit_needs_a_valid_name(name: str) -> None:
     """It becomes a part of keys and command lines."""
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         make_limit(name, concurrency=1)
 
 
@@ -99,13 +100,13 @@ def test_an_invalid_limit_of_a_task_is_refused(options: dict[str, Any]) -> None:
 @pytest.mark.parametrize("units", [-1, float("inf"), float("nan"), "5", None, True])
 def test_an_invalid_amount_cannot_be_spent(units: Any) -> None:
     """A budget that was NaN once would stay so."""
-    with pytest.raises(InvalidLimit):
+    with raises_code("invalid-limit"):
         check_units("spend", units)
 
 
 def test_an_invalid_limit_name_is_refused_in_the_handler() -> None:
     """Not later, when the outcome is sent."""
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         RateLimited(5, key="not a name")
 
 

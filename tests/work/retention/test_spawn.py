@@ -11,11 +11,12 @@ import pytest
 
 from coordq.client.operations import tasks
 from coordq.client.operations.run_operation import run_operation
-from coordq.errors import QueueFull, SpawnKeyReused, StaleClaim, TaskCancelled
+from coordq.errors import QueueFull, StaleClaim, TaskCancelled
 from coordq.work.claim import Claim
 from coordq.work.flow import store
 from coordq.work.handlers.spawn_digest import spawn_digest
 from coordq.work.spawn import keep_tasks
+from tests.raising import raises_code
 from tests.waiting import wait_until
 from tests.work.flow_client import FlowClient, step
 from tests.work.shard_client import ShardClient
@@ -61,7 +62,7 @@ def test_a_key_with_other_arguments_is_refused(shard: ShardClient, parent: Claim
     child = spawn(shard, parent, args={"a": 1, "b": 2})
 
     assert spawn(shard, parent, args={"b": 2, "a": 1}) == child
-    with pytest.raises(SpawnKeyReused, match=child):
+    with raises_code("spawn-key-reused", match=child):
         spawn(shard, parent, args={"a": 2, "b": 1})
 
 

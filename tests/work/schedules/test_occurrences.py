@@ -9,10 +9,10 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from coordq.errors import InvalidSchedule
 from coordq.work.schedules import occurrences
 from coordq.work.schedules.occurrences import MISSED_MAX, MissedOccurrences, check_cron
 from coordq.work.schedules.schedule import Schedule, make_schedule
+from tests.raising import raises_code
 
 HOUR_MS = 3_600_000
 CHANGES = [
@@ -304,5 +304,5 @@ def test_a_step_is_refused_if_it_is_longer_than_its_field(field: int, longest: i
     for step in range(1, longest + 1):
         check_cron(with_term(f"*/{step}"))
     for term in ("2-4/5", "1,*/90", "3/90", *(f"*/{n}" for n in range(longest + 1, 99))):
-        with pytest.raises(InvalidSchedule, match="use `every`"):
+        with raises_code("invalid-schedule", match="use `every`"):
             check_cron(with_term(term))

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from coordq.errors import Conflict, InvalidSchedule
+from coordq.errors import Conflict
 from coordq.ids import new_id
 from coordq.work.schedules import store
 from coordq.work.schedules.schedule import make_schedule
+from tests.raising import raises_code
 from tests.work.schedule_client import HOUR_MS, ScheduleClient
 from tests.work.shard_client import ShardClient
 
@@ -67,7 +68,7 @@ def test_a_schedule_without_any_occurrence_is_refused(
     schedule_client: ScheduleClient, shard: ShardClient
 ) -> None:
     """Nothing is stored."""
-    with pytest.raises(InvalidSchedule, match="never run"):
+    with raises_code("invalid-schedule", match="never run"):
         schedule_client.add(end=1000.0)
 
     assert shard.run(store.list_schedules(0)).schedules == ()

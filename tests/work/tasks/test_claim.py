@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 
 from coordq.engine.call import Call
-from coordq.errors import ScriptError, UnrecognizedData
+from coordq.errors import UnrecognizedData
 from coordq.work import claim
 from coordq.work.payload import dump_args
+from tests.raising import raises_code
 from tests.work.shard_client import CLAIMANT, ShardClient, claim_request, task_request
 
 
@@ -311,7 +312,7 @@ def test_a_call_with_too_few_arguments_is_refused(shard: ShardClient) -> None:
     shard.execute("SCRIPT", "FLUSH")
     call: Call[Any] = Call("work/claim", 0, ("w", "n"), lambda reply: reply)
 
-    with pytest.raises(ScriptError, match=r"ARGV\[3\] want"):
+    with raises_code("script-error", match=r"ARGV\[3\] want"):
         shard.run(call)
 
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import InvalidName, InvalidOption, UnrecognizedData
+from coordq.errors import InvalidOption, UnrecognizedData
+from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 
 
@@ -52,7 +53,7 @@ def test_invalid_settings_are_refused(shard: ShardClient, settings: dict[str, An
 
 def test_an_invalid_name_is_refused(shard: ShardClient) -> None:
     """Names become parts of keys."""
-    with pytest.raises(InvalidName):
+    with raises_code("invalid-name"):
         shard.set_queue_options("no spaces please", paused=True)
 
 

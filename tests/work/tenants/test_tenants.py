@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import InvalidLimit, InvalidName
 from coordq.work import tenants
 from coordq.work.options import DEFAULTS
 from coordq.work.queries import list_tasks
 from coordq.work.task import TaskState
+from tests.raising import raises_code
 from tests.work.shard_client import ShardClient
 from tests.work.tenants.test_turns import claimed_tenants, enqueue_for, set_weights
 
@@ -159,7 +159,7 @@ def test_deleting_a_tenant_deletes_all_its_weights(shard: ShardClient) -> None:
 @pytest.mark.parametrize("weight", BAD_WEIGHTS, ids=str)
 def test_an_invalid_weight_is_refused(weight: Any) -> None:
     """The message has the allowed range, and nothing is sent."""
-    with pytest.raises(InvalidLimit, match=r"0\.001 to 1000") as caught:
+    with raises_code("invalid-limit", match=r"0\.001 to 1000") as caught:
         tenants.set_tenant_weight(0, "a", weight)
 
     assert caught.value.code == "invalid-limit"
@@ -174,7 +174,7 @@ def test_an_invalid_tenant_is_refused(name: Any) -> None:
         lambda: tenants.delete_tenant(0, name),
         lambda: tenants.get_tenant(0, name),
     ):
-        with pytest.raises(InvalidName) as caught:
+        with raises_code("invalid-name") as caught:
             attempt()
         assert caught.value.code == "invalid-name"
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coordq.errors import Conflict, InvalidInput, InvalidName, PayloadTooLarge
+from coordq.errors import Conflict, InvalidInput, PayloadTooLarge
 from coordq.work.approvals_and_signals import SignalResult, send_signal
 from coordq.work.claim import Claim
 from coordq.work.flow.flow import Flow
@@ -83,9 +83,9 @@ def test_a_repeated_signal_reaches_a_task_once(shard: ShardClient) -> None:
 @pytest.mark.parametrize(
     ("name", "how", "error"),
     [
-        ("", {}, InvalidName),
-        ("with space", {}, InvalidName),
-        (7, {}, InvalidName),
+        ("", {}, "invalid-name"),
+        ("with space", {}, "invalid-name"),
+        (7, {}, "invalid-name"),
         ("go", {"ttl": -1}, InvalidInput),
         ("go", {"ttl": 31 * 86_400}, InvalidInput),
         ("go", {"ttl": float("nan")}, InvalidInput),

@@ -129,10 +129,11 @@ class AsyncConsensusGroup:
     async def set(self, key: str, value: Any, *, if_version: int | None = None) -> RegistryEntry:
         """Writes a JSON value of at most 1,000,000 bytes, and returns it with its new version.
 
-        key: 1 to 200 of letters, digits and `_./:@=-`. Raises InvalidName for another.
+        key: 1 to 200 of letters, digits and `_./:@=-`. Raises InvalidInput (invalid-name) for
+        another.
         if_version: raises Conflict unless the key has this version; 0: unless it is missing.
 
-        Raises InvalidValue for what would not read back as it is, PayloadTooLarge.
+        Raises InvalidInput (invalid-value) for what would not read back as it is, PayloadTooLarge.
         """
         arguments.check_key(key)
         arguments.check_number("if_version", if_version)
@@ -215,8 +216,10 @@ class AsyncConsensusGroup:
         """Adds the etcd member at HOST:PORT, which catches up before it votes. Safe to repeat.
 
         timeout: in seconds. The command that starts the new member is logged meanwhile.
-        Raises InvalidURL, InvalidOption, and Refused if the store cannot make the change now.
-        After OutcomeUnknown, repeat the call to finish it. Raises NoConsensusStore without etcd.
+        Raises InvalidInput (invalid-url), InvalidOption, and Refused if the store cannot make the
+        change now.
+        After OutcomeUnknown, repeat the call to finish it. Raises InvalidSetting
+        (no-consensus-store) without etcd.
         """
         await self._change_voters([address], [], timeout)
 
@@ -284,9 +287,9 @@ def connect_consensus_async(
         timeout: Seconds for which a request tries to reach the store.
 
     Raises:
-        InvalidURL: The address of etcd or COORDQ_URL is malformed.
-        InvalidName: The namespace is not a valid name.
-        InvalidTime: The timeout is not a positive duration.
+        InvalidInput: Code `invalid-url`. The address of etcd or COORDQ_URL is malformed.
+        InvalidInput: Code `invalid-name`. The namespace is not a valid name.
+        InvalidOption: Code `invalid-time`. The timeout is not a positive duration.
 
     """
     redis = parse(namespace=namespace)

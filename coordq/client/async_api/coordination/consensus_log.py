@@ -14,7 +14,7 @@ from coordq.client.consensus.log_slots import LogSlots
 from coordq.client.consensus.store_connections import ScopeAddress
 from coordq.consensus.json_value import encode_value
 from coordq.consensus.log import LogEntry
-from coordq.errors import InvalidOption, InvalidValue
+from coordq.errors import InvalidInput, InvalidOption
 from coordq.number_validation import whole
 
 R = TypeVar("R")
@@ -40,11 +40,14 @@ class AsyncConsensusLog:
         values: at most 1,000,000 bytes of JSON together.
         if_last_index: raises Conflict unless the log ends at this index; 0 for an empty log.
 
-        Raises InvalidValue, PayloadTooLarge, LogFull, NoMajority, and OutcomeUnknown, whose
-        `first_index` is the only place where the values can appear.
+        Raises InvalidInput (invalid-value), PayloadTooLarge, Refused (log-full), NoMajority, and
+        OutcomeUnknown, whose `first_index` is the only place where the values can appear.
         """
         if not isinstance(values, list) or not values:
-            raise InvalidValue(f"append takes a list of one or more values, not {values!r:.60}.")
+            raise InvalidInput(
+                f"append takes a list of one or more values, not {values!r:.60}.",
+                code="invalid-value",
+            )
         check_number("if_last_index", if_last_index)
         array, length = encode_value(values, what=f"The batch for {self.name!r}"), len(values)
         return await self._runner.run(
@@ -68,7 +71,7 @@ class AsyncConsensusLog:
         follow: then waits for new entries, also through an outage of the store.
         timeout: seconds after which following ends. Default: never.
 
-        Raises LogTrimmed instead of skipping entries, NoMajority.
+        Raises NotFound (log-trimmed) instead of skipping entries, NoMajority.
         """
         check_number("after", after)
         if timeout is not None and not follow:

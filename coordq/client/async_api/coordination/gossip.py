@@ -55,7 +55,8 @@ class AsyncGossipAPI:
         A client that has not joined yet does so when the iteration begins. A consumer that falls
         4,096 events behind gets `events-lost`, and should read `members` again.
 
-        timeout: seconds after which the iteration ends; None: never. Raises InvalidTime.
+        timeout: seconds after which the iteration ends; None: never. Raises InvalidOption
+        (invalid-time).
         """
         timeout_s, member = arguments.timeout("timeout", timeout), self._member.joined
         subscription = None if member is None else member.node.subscribe()
@@ -65,7 +66,8 @@ class AsyncGossipAPI:
         """Sends up to 256 bytes to all other members: at most once each, in no particular order.
 
         Text is sent as UTF-8. Right after joining it waits until the others know the sender: 1 s,
-        and 1 s more for each 200 members. Raises PayloadTooLarge and InvalidMessage.
+        and 1 s more for each 200 members. Raises PayloadTooLarge and InvalidInput
+        (invalid-message).
         """
         encoded = encode_broadcast(data)
         member = await self._joined()
@@ -114,6 +116,6 @@ def connect_gossip_async(
     seeds: HOST:PORT,HOST:PORT. Default: COORDQ_GOSSIP, or those that the Redis of COORDQ_URL knows.
     namespace: default: `?ns=` in COORDQ_URL, COORDQ_NAMESPACE or "main", as for `connect`.
 
-    Raises InvalidOption, InvalidName, InvalidURL.
+    Raises InvalidOption, InvalidInput (invalid-name, invalid-url).
     """
     return AsyncGossipAPI(parse(namespace=namespace), seeds)

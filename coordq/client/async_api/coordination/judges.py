@@ -13,14 +13,7 @@ from coordq.consensus.byzantine.encoding import canonical_json
 from coordq.consensus.byzantine.evidence import Evidence
 from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
 from coordq.consensus.byzantine.signing_key import SigningKey, check_public_key
-from coordq.errors import (
-    Conflict,
-    InvalidEvidence,
-    InvalidJudgeList,
-    InvalidSetting,
-    JudgeNotFound,
-    NoConsensusStore,
-)
+from coordq.errors import Conflict, InvalidInput, InvalidSetting, NotFound, is_error
 from coordq.names import check_name
 
 if TYPE_CHECKING:
@@ -32,7 +25,8 @@ class AsyncJudgesAPI:
 
     Arguments that the methods share:
 
-    key: the file with the operator's private key. Raises InvalidSigningKey for another.
+    key: the file with the operator's private key. Raises InvalidInput (invalid-signing-key) for
+    another.
     group: each group has its own list.
     file: where the list is. Default: COORDQ_JUDGES_FILE, and without that etcd.
 
@@ -55,14 +49,15 @@ class AsyncJudgesAPI:
         operator_public_key: str | None = None,
         stale: bool = False,
     ) -> JudgeList:
-        """Returns the latest list. Raises JudgeNotFound if there is none.
+        """Returns the latest list. Raises NotFound (judge-not-found) if there is none.
 
         operator_public_key: must have signed the list. Default: COORDQ_OPERATOR_PUBLIC_KEY.
             Without both a file is trusted. The store is not, as any worker can write there: that
             raises InvalidSetting, unless this client has checked or changed the list before.
         stale: one voter of the store is enough; it returns the newest list seen so far.
 
-        Raises InvalidJudgeList for a forged list, and one older than this client has seen.
+        Raises InvalidInput (invalid-judge-list) for a forged list, and one older than this client
+        has seen.
         """
         path, register = _path(file), _register(group)
         known = self._latest.get((path, group))  # before the read, which another may overtake
@@ -71,7 +66,9 @@ class AsyncJudgesAPI:
         else:
             try:
                 found = _decode((await self._registry.get(register, stale=stale)).value)
-            except NoConsensusStore:
+            except InvalidSetting as error:
+                if not is_error(error, "no-consensus-store"):
+                    raise
                 raise _no_file_or_store_error() from None
             if stale and known and (found is None or found.version < known.version):
                 found = known
@@ -126,12 +123,13 @@ class AsyncJudgesAPI:
         group: str = "default",
         file: str | Path | None = None,
     ) -> JudgeList:
-        """Adds a judge. Raises InvalidJudgeList if its name, public key or owner is taken.
+        """Adds a judge.
 
         public_key: the 64 hexadecimal digits that `create_key` returned to the judge's owner.
         owner: the person or organization that controls that key.
         role, model: shown with each verdict, which warns if all its judges have the same.
         proof_of_work: from `JudgeList.find_proof_of_work`, if the list has `work_bits`.
+        Raises InvalidInput (invalid-judge-list) if its name, public key or owner is taken.
         """
         judge = JudgeInfo(name, public_key, owner, role, model)
         return await self._change(
@@ -146,21 +144,33 @@ class AsyncJudgesAPI:
         group: str = "default",
         file: str | Path | None = None,
     ) -> JudgeList:
-        """Excludes the judge that equivocated. Raises InvalidEvidence and TooFewJudges."""
+        """Excludes the judge that equivocated.
+
+        Raises InvalidInput (invalid-evidence) and Refused (too-few-judges).
+        """
         if not isinstance(evidence, Evidence):
-            raise InvalidEvidence(f"{evidence!r:.60} is not Evidence. Without any, use `remove`.")
+            raise InvalidInput(
+                f"{evidence!r:.60} is not Evidence. Without any, use `remove`.",
+                code="invalid-evidence",
+            )
         return await self._change(key, group, file, lambda old, by: old.exclude(evidence, by))
 
     async def readmit(
         self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
     ) -> JudgeList:
-        """Reverses an exclusion; earlier evidence no longer counts. Raises JudgeNotFound."""
+        """Reverses an exclusion; earlier evidence no longer counts.
+
+        Raises NotFound (judge-not-found).
+        """
         return await self._change(key, group, file, lambda old, by: old.readmit(name, by))
 
     async def remove(
         self, name: str, *, key: str | Path, group: str = "default", file: str | Path | None = None
     ) -> JudgeList:
-        """Removes a judge that leaves. Raises JudgeNotFound and TooFewJudges."""
+        """Removes a judge that leaves.
+
+        Raises NotFound (judge-not-found) and Refused (too-few-judges).
+        """
         return await self._change(key, group, file, lambda old, by: old.remove(name, by))
 
     async def replace_key(
@@ -172,7 +182,10 @@ class AsyncJudgesAPI:
         group: str = "default",
         file: str | Path | None = None,
     ) -> JudgeList:
-        """Gives a judge a new public key, after it lost key or journal. Raises JudgeNotFound."""
+        """Gives a judge a new public key, after it lost key or journal.
+
+        Raises NotFound (judge-not-found).
+        """
         return await self._change(
             key, group, file, lambda old, by: old.replace_key(name, public_key, by)
         )
@@ -204,7 +217,9 @@ class AsyncJudgesAPI:
             entry = await self._registry.update(
                 _register(group), lambda stored: change(_decode(stored)).to_json()
             )
-        except NoConsensusStore:
+        except InvalidSetting as error:
+            if not is_error(error, "no-consensus-store"):
+                raise
             raise _no_file_or_store_error() from None
         return self._remember(path, JudgeList.decode(canonical_json(entry.value)))
 
@@ -216,13 +231,15 @@ class AsyncJudgesAPI:
         operator_public_key: str | None = None,
     ) -> JudgeList:
         if found is None:
-            raise JudgeNotFound(
-                f"The group {group!r} has no list of judges. `coordq judges create` makes one."
+            raise NotFound(
+                f"The group {group!r} has no list of judges. `coordq judges create` makes one.",
+                code="judge-not-found",
             )
         if (found.namespace, found.group) != (self._namespace, group):
-            raise InvalidJudgeList(
+            raise InvalidInput(
                 f"The list of judges is for the group {found.group!r} in {found.namespace!r}, not "
-                f"for {group!r} in {self._namespace!r}. Name its group and namespace."
+                f"for {group!r} in {self._namespace!r}. Name its group and namespace.",
+                code="invalid-judge-list",
             )
         trusted = (
             settings.get("OPERATOR_PUBLIC_KEY")
@@ -254,8 +271,9 @@ def _decode(stored: Any) -> JudgeList | None:
     return None if stored is None else JudgeList.decode(canonical_json(stored))
 
 
-def _no_file_or_store_error() -> NoConsensusStore:
-    return NoConsensusStore(
+def _no_file_or_store_error() -> InvalidSetting:
+    return InvalidSetting(
         "The list of judges needs a file or etcd. "
-        "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker."
+        "Set COORDQ_JUDGES_FILE or COORDQ_CONSENSUS, for callers, judges and every worker.",
+        code="no-consensus-store",
     )

@@ -17,7 +17,7 @@ from coordq.consensus.byzantine.judge_record import JudgeRecord, choose_judges
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.verdicts import verdict_keys
-from coordq.errors import Conflict, InvalidCertificate, InvalidEvidence, UnrecognizedData
+from coordq.errors import Conflict, InvalidInput, UnrecognizedData, is_error, suppress_errors
 from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.stored_data import log_unreadable
@@ -49,8 +49,8 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         The certificate is checked against the task as Redis holds it, which a worker can rewrite.
         A task's own handle, and `verify`, check it against what you asked.
 
-        Raises TaskNotFound, TaskFailed, TaskCancelled, InvalidCertificate, InvalidOption for a task
-        without a quorum, and Conflict for one that has not ended.
+        Raises TaskNotFound, TaskFailed, TaskCancelled, InvalidInput (invalid-certificate),
+        InvalidOption for a task without a quorum, and Conflict for one that has not ended.
         """
         task = await self._run(get_task(task_id))
         has_inputs = task.spec.flow and FROM in (task.args or ())
@@ -79,7 +79,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         quorum: what was asked for; by default `Quorum()`.
         task_id: without it, an earlier verdict on the same call is accepted too.
 
-        Raises InvalidCertificate.
+        Raises InvalidInput (invalid-certificate).
         """
         headers = write_header(task, quorum or Quorum())
         request = VerdictRequest.of(headers, read_json(dump_args(task, args)))
@@ -100,7 +100,9 @@ class AsyncVerdictsAPI(AsyncAPIBase):
             try:
                 evidence = Evidence.decode(stored)
                 evidence.verify(judge_list)
-            except InvalidEvidence as error:
+            except InvalidInput as error:
+                if not is_error(error, "invalid-evidence"):
+                    raise
                 log_unreadable("evidence in group", group, error)
             else:
                 found.append(evidence)
@@ -125,8 +127,10 @@ class AsyncVerdictsAPI(AsyncAPIBase):
     async def check_result(
         self, result: Any, request: VerdictRequest, task_id: str | None
     ) -> Verdict:
-        """Returns the verdict in a result, or raises InvalidCertificate. For `client.tasks`."""
+        """Returns the verdict in a result, or raises InvalidInput. For `client.tasks`."""
         group = request.quorum.group
-        with suppress(InvalidCertificate):  # the list may have changed within the last second
+        with suppress_errors(
+            "invalid-certificate"
+        ):  # the list may have changed within the last second
             return request.verify(result, task_id, await self.trusted_list(group))
         return request.verify(result, task_id, await self.trusted_list(group, fresh=True))

@@ -90,7 +90,8 @@ class AsyncClaimedTask(AsyncAPIBase):
 
         cost: what the run has spent, in units of budgets. Default: the cost that the task declared.
 
-        Raises InvalidValue, PayloadTooLarge and InvalidLimit; the claim is then still held.
+        Raises InvalidInput (invalid-value), PayloadTooLarge and InvalidInput (invalid-limit); the
+        claim is then still held.
         """
         await self._run(self._held.finish(result, cost))
 

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
@@ -25,13 +24,15 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.engine.memory.rows import MemoryRow, RowFilter
 from coordq.errors import (
-    InvalidMemoryEntry,
+    InvalidInput,
     InvalidOption,
-    MemoryEntryNotFound,
-    MemoryFull,
+    NotFound,
     NotReplicated,
     ReadOnly,
     RedisFull,
+    Refused,
+    is_error,
+    suppress_errors,
 )
 from coordq.ids import is_id
 from coordq.names import check_name
@@ -111,7 +112,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         data: JSON that is kept with it; its texts are searched too. With the content at most 1 MiB.
         ttl: seconds after which it is gone; such an entry is hot. An hour for `working`, else none.
 
-        Raises PayloadTooLarge, MemoryFull, RedisFull.
+        Raises PayloadTooLarge, Refused (memory-full), RedisFull.
         """
         entry = new_entry(
             content,
@@ -136,14 +137,17 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def _with_room(self, call: Call[T]) -> T:
         try:
             return await self._engine.run(call)
-        except MemoryFull:
+        except Refused as error:
+            if not is_error(error, "memory-full"):
+                raise
             await self._run(self._mover.make_room())
             return await self._engine.run(call)
 
     async def get(self, entry_id: str, /) -> MemoryEntry:
         """Returns an entry of any tier, scope and namespace, also a superseded one.
 
-        It counts no use. Raises MemoryEntryNotFound, ColdStoreUnreachable, WrongColdStore.
+        It counts no use. Raises NotFound (memory-entry-not-found), ColdStoreUnreachable,
+        WrongColdStore.
         """
         found = await self._engine.run(calls.read([validation.check_id(entry_id)]))
         return found[0].entry if found else await self._run(self._cold.get(entry_id))
@@ -189,7 +193,9 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
             return
         try:
             data = (await self.get(entry_id)).data
-        except (MemoryEntryNotFound, *STORE_ERRORS):  # forgetting works without the store
+        except (NotFound, *STORE_ERRORS) as error:  # forgetting works without the store
+            if not is_error(error, "memory-entry-not-found", *STORE_ERRORS):
+                raise
             return
         task_id, version = str(data.get("task_id")), data.get("version")
         if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
@@ -213,7 +219,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         Type, importance, tags and scope are those of the old entry unless given; see `add`. The old
         one stays hidden if it is added again, and `get` shows its `superseded_by`.
 
-        Raises MemoryEntryNotFound, and Conflict if another entry has superseded it.
+        Raises NotFound (memory-entry-not-found), and Conflict if another entry has superseded it.
         """
         old = await self.get(entry_id)
         entry = new_entry(
@@ -227,9 +233,10 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
             author=self._agent,
         )
         if entry.id == old.id:
-            raise InvalidMemoryEntry(
+            raise InvalidInput(
                 f"The entry {old.id} cannot supersede itself. Change more than case and white "
                 "space, or forget it and add it again.",
+                code="invalid-memory-entry",
                 field="content",
             )
         added = await self._store(entry, ttl, old.id)
@@ -281,7 +288,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
                     await run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
             may_embed = False
             if unembedded:  # outside the lock, so that other searches do not wait for the model
-                with suppress(RedisFull, ReadOnly, MemoryFull):
+                with suppress_errors(RedisFull, ReadOnly, "memory-full"):
                     await self._embed_rows(unembedded)
                 continue
             if "cold" in search.tiers:
@@ -295,7 +302,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
 
-        Raises MemoryFull.
+        Raises Refused (memory-full).
         """
         done: set[str] = set()
         if await run_in_thread(self._embedder.load):

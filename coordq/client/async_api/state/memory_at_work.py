@@ -111,7 +111,10 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         return sorted(found, key=lambda entry: -entry.created_us)[: whole("limit", limit, 1, 1000)]
 
     async def snapshot_plan(self, plan: str) -> AddedEntry:
-        """Takes a snapshot of a plan now; see `plan_snapshots`. Raises PlanNotFound."""
+        """Takes a snapshot of a plan now; see `plan_snapshots`.
+
+        Raises NotFound (plan-not-found).
+        """
         make_entry = await self._run(plan_snapshots.load(self._namespace, self._shards, plan))
         return await self._engine.run(calls.add(await run_in_thread(make_entry)))
 

@@ -16,13 +16,13 @@ from coordq.client.plans.open_plans import OpenPlans
 from coordq.client.plans.replicator import Replicator
 from coordq.errors import (
     Conflict,
+    InvalidInput,
     InvalidOption,
-    InvalidPlanEdit,
-    InvalidTime,
     NotFound,
     ReadOnly,
     RedisFull,
     UnrecognizedData,
+    is_error,
 )
 from coordq.names import check_name
 from coordq.state.plans.item_run import ENDED_STATUSES, ItemRun
@@ -73,8 +73,9 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         again: replaces a run that has ended.
         options: of coordq.TaskOptions, except id, unique, quorum and on_full="shed".
 
-        Raises PlanItemNotFound, Conflict while an item in `after` is not done, and the errors of
-        `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is safe to repeat.
+        Raises NotFound (plan-item-not-found), Conflict while an item in `after` is not done, and
+        the errors of `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is
+        safe to repeat.
         """
         from coordq.client.plans.item_work import start_item
 
@@ -139,7 +140,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         """Lets an item no longer follow its run, which goes on. Returns whether it had one.
 
         Unless it has ended, its status is todo again.
-        Raises InvalidName, ReadOnly, RedisUnreachable.
+        Raises InvalidInput (invalid-name), ReadOnly, RedisUnreachable.
         """
         name = check_name("item", item_id(item))
         await self._follow([name])
@@ -153,18 +154,26 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         """Adds or replaces a milestone, as a local edit. It is reached when `needs` are done.
 
         by: its target date, an aware datetime or seconds since 1970.
-        Raises InvalidPlanEdit, InvalidTime, PlanItemNotFound.
+        Raises InvalidInput (invalid-plan-edit), InvalidOption (invalid-time), NotFound
+        (plan-item-not-found).
         """
         if not isinstance(name, str) or not name.strip():
-            raise InvalidPlanEdit(f"Milestone {name!r:.60}: give it a name.")
+            raise InvalidInput(f"Milestone {name!r:.60}: give it a name.", code="invalid-plan-edit")
         listed = needs if isinstance(needs, Iterable) and not isinstance(needs, str) else ()
         ids = {self[one].id for one in listed}
         if not ids:
-            raise InvalidPlanEdit(f"Milestone {name!r}, needs={needs!r:.60}: give a list of items.")
+            raise InvalidInput(
+                f"Milestone {name!r}, needs={needs!r:.60}: give a list of items.",
+                code="invalid-plan-edit",
+            )
         try:
             by_ms = 0 if by is None else to_unix_ms(by)
-        except InvalidTime as error:
-            raise InvalidTime(error.message.replace("at=", "by=", 1), option="by") from None
+        except InvalidOption as error:
+            if not is_error(error, "invalid-time"):
+                raise
+            raise InvalidOption(
+                error.message.replace("at=", "by=", 1), code="invalid-time", option="by"
+            ) from None
         self.map(MILESTONES_MAP)[name] = {"needs": sorted(ids), "by": by_ms}
 
     def remove_milestone(self, name: str) -> None:

@@ -51,7 +51,8 @@ class AsyncPlansAPI(AsyncAPIBase):
         conflict_window: concurrent writes to a field are reported only if they were made within so
             many seconds. By default all are. It is fixed when the plan is created.
 
-        Raises InvalidName, InvalidOption, PlanNotFound, UnrecognizedData.
+        Raises InvalidInput (invalid-name), InvalidOption, NotFound (plan-not-found),
+        UnrecognizedData.
         """
         if type(create) is not bool:
             raise InvalidOption(f"create={create!r} must be True or False.", option="create")
@@ -69,7 +70,8 @@ class AsyncPlansAPI(AsyncAPIBase):
     async def delete(self, name: str) -> bool:
         """Deletes a plan with its history and conflicts; returns whether it existed.
 
-        Its open replicas raise PlanNotFound once they hear of it. Raises InvalidName.
+        Its open replicas raise NotFound (plan-not-found) once they hear of it. Raises InvalidInput
+        (invalid-name).
         """
         return await self._run(operations.delete_plan(self._namespace, self._shards, name))
 

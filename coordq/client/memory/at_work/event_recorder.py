@@ -20,7 +20,7 @@ from coordq.client.operations.agents import update_directory
 from coordq.client.operations.operation import PAGE, Operation, RedisCommand
 from coordq.engine import keys
 from coordq.engine.call import Call
-from coordq.errors import MemoryFull, TaskNotFound, UnrecognizedData
+from coordq.errors import Refused, TaskNotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
 from coordq.fleet.agents.track_record import TrackRecord
 from coordq.state.memory import calls
@@ -50,14 +50,15 @@ def record(
 ) -> Call[bool]:
     """Stores what the events after `span[0]` up to `span[1]` gave, if the cursor is still there.
 
-    The reply says whether it was, and raises MemoryFull and StaleEpoch.
+    The reply says whether it was, and raises Refused (memory-full) and StaleEpoch.
     """
 
     def read(reply: bytes) -> bool:
         if reply == b"full":
-            raise MemoryFull(
+            raise Refused(
                 "Events of tasks wait, because the warm tier of the memory is full. Check that the "
                 "cold store works, or keep fewer events.",
+                code="memory-full",
                 tier="warm",
             )
         return reply == b"ok"

@@ -18,7 +18,7 @@ ITEMS_BYTES_MAX: Final = 256_000
 
 
 def tag_of(plan: str) -> str:
-    """Returns the tag of a plan's snapshots. Raises InvalidName."""
+    """Returns the tag of a plan's snapshots. Raises InvalidInput (invalid-name)."""
     return f"plan:{check_name('plan', plan)}"
 
 

@@ -66,7 +66,7 @@ def set_rule(rule: MemoryRule) -> Call[MemoryRule]:
 
 
 def delete_rule(name: str) -> Call[bool]:
-    """Deletes a rule, if it exists. Raises InvalidName."""
+    """Deletes a rule, if it exists. Raises InvalidInput (invalid-name)."""
     return Call("recorder/configure", 0, (f"rule:{check_name('rule', name)}", ""), bool)
 
 

@@ -88,7 +88,8 @@ class ClaimedTask(APIBase):
 
         cost: what the run has spent, in units of budgets. Default: the cost that the task declared.
 
-        Raises InvalidValue, PayloadTooLarge and InvalidLimit; the claim is then still held.
+        Raises InvalidInput (invalid-value), PayloadTooLarge and InvalidInput (invalid-limit); the
+        claim is then still held.
         """
         self._run(self._held.finish(result, cost))
 

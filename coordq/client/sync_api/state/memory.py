@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
@@ -27,13 +26,15 @@ from coordq.engine.call import Call
 from coordq.engine.memory.rows import MemoryRow, RowFilter
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
-    InvalidMemoryEntry,
+    InvalidInput,
     InvalidOption,
-    MemoryEntryNotFound,
-    MemoryFull,
+    NotFound,
     NotReplicated,
     ReadOnly,
     RedisFull,
+    Refused,
+    is_error,
+    suppress_errors,
 )
 from coordq.ids import is_id
 from coordq.names import check_name
@@ -113,7 +114,7 @@ class MemoryAPI(MemoryAtWork):
         data: JSON that is kept with it; its texts are searched too. With the content at most 1 MiB.
         ttl: seconds after which it is gone; such an entry is hot. An hour for `working`, else none.
 
-        Raises PayloadTooLarge, MemoryFull, RedisFull.
+        Raises PayloadTooLarge, Refused (memory-full), RedisFull.
         """
         entry = new_entry(
             content,
@@ -138,14 +139,17 @@ class MemoryAPI(MemoryAtWork):
     def _with_room(self, call: Call[T]) -> T:
         try:
             return self._engine.run(call)
-        except MemoryFull:
+        except Refused as error:
+            if not is_error(error, "memory-full"):
+                raise
             self._run(self._mover.make_room())
             return self._engine.run(call)
 
     def get(self, entry_id: str, /) -> MemoryEntry:
         """Returns an entry of any tier, scope and namespace, also a superseded one.
 
-        It counts no use. Raises MemoryEntryNotFound, ColdStoreUnreachable, WrongColdStore.
+        It counts no use. Raises NotFound (memory-entry-not-found), ColdStoreUnreachable,
+        WrongColdStore.
         """
         found = self._engine.run(calls.read([validation.check_id(entry_id)]))
         return found[0].entry if found else self._run(self._cold.get(entry_id))
@@ -191,7 +195,9 @@ class MemoryAPI(MemoryAtWork):
             return
         try:
             data = (self.get(entry_id)).data
-        except (MemoryEntryNotFound, *STORE_ERRORS):  # forgetting works without the store
+        except (NotFound, *STORE_ERRORS) as error:  # forgetting works without the store
+            if not is_error(error, "memory-entry-not-found", *STORE_ERRORS):
+                raise
             return
         task_id, version = str(data.get("task_id")), data.get("version")
         if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
@@ -215,7 +221,7 @@ class MemoryAPI(MemoryAtWork):
         Type, importance, tags and scope are those of the old entry unless given; see `add`. The old
         one stays hidden if it is added again, and `get` shows its `superseded_by`.
 
-        Raises MemoryEntryNotFound, and Conflict if another entry has superseded it.
+        Raises NotFound (memory-entry-not-found), and Conflict if another entry has superseded it.
         """
         old = self.get(entry_id)
         entry = new_entry(
@@ -229,9 +235,10 @@ class MemoryAPI(MemoryAtWork):
             author=self._agent,
         )
         if entry.id == old.id:
-            raise InvalidMemoryEntry(
+            raise InvalidInput(
                 f"The entry {old.id} cannot supersede itself. Change more than case and white "
                 "space, or forget it and add it again.",
+                code="invalid-memory-entry",
                 field="content",
             )
         added = self._store(entry, ttl, old.id)
@@ -283,7 +290,7 @@ class MemoryAPI(MemoryAtWork):
                     run_in_thread(partial(search.collect, index.stores_of(search.tiers)))
             may_embed = False
             if unembedded:  # outside the lock, so that other searches do not wait for the model
-                with suppress(RedisFull, ReadOnly, MemoryFull):
+                with suppress_errors(RedisFull, ReadOnly, "memory-full"):
                     self._embed_rows(unembedded)
                 continue
             if "cold" in search.tiers:
@@ -297,7 +304,7 @@ class MemoryAPI(MemoryAtWork):
         `add` runs no model, and each search embeds for a quarter of a second. Until then an entry
         is found by its words only. So call this after many adds. Without an embedder it returns 0.
 
-        Raises MemoryFull.
+        Raises Refused (memory-full).
         """
         done: set[str] = set()
         if run_in_thread(self._embedder.load):

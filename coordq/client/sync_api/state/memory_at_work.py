@@ -113,7 +113,10 @@ class MemoryAtWork(APIBase):
         return sorted(found, key=lambda entry: -entry.created_us)[: whole("limit", limit, 1, 1000)]
 
     def snapshot_plan(self, plan: str) -> AddedEntry:
-        """Takes a snapshot of a plan now; see `plan_snapshots`. Raises PlanNotFound."""
+        """Takes a snapshot of a plan now; see `plan_snapshots`.
+
+        Raises NotFound (plan-not-found).
+        """
         make_entry = self._run(plan_snapshots.load(self._namespace, self._shards, plan))
         return self._engine.run(calls.add(run_in_thread(make_entry)))
 

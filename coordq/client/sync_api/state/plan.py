@@ -42,7 +42,7 @@ class Plan(PlanTasks):
         """Waits until Redis has all edits made here so far, and this replica all that Redis had.
 
         Raises RedisUnreachable, RedisFull or ReadOnly; the edits are kept, and sent when that is
-        possible. Raises PlanNotFound after the plan was deleted.
+        possible. Raises NotFound (plan-not-found) after the plan was deleted.
         """
         self._call(self._replicator.sync)
 
@@ -75,7 +75,8 @@ class Plan(PlanTasks):
         timeout: it ends after so many seconds without a change.
 
         Of changes that were trimmed before they arrived, it yields the result. A watcher that is
-        over 10,000 changes behind misses the oldest. Raises InvalidTime, PlanNotFound.
+        over 10,000 changes behind misses the oldest. Raises InvalidOption (invalid-time), NotFound
+        (plan-not-found).
         """
         return self._changes(self._replicator.new_buffer(), arguments.timeout("timeout", timeout))
 

@@ -53,7 +53,8 @@ class PlansAPI(APIBase):
         conflict_window: concurrent writes to a field are reported only if they were made within so
             many seconds. By default all are. It is fixed when the plan is created.
 
-        Raises InvalidName, InvalidOption, PlanNotFound, UnrecognizedData.
+        Raises InvalidInput (invalid-name), InvalidOption, NotFound (plan-not-found),
+        UnrecognizedData.
         """
         if type(create) is not bool:
             raise InvalidOption(f"create={create!r} must be True or False.", option="create")
@@ -71,7 +72,8 @@ class PlansAPI(APIBase):
     def delete(self, name: str) -> bool:
         """Deletes a plan with its history and conflicts; returns whether it existed.
 
-        Its open replicas raise PlanNotFound once they hear of it. Raises InvalidName.
+        Its open replicas raise NotFound (plan-not-found) once they hear of it. Raises InvalidInput
+        (invalid-name).
         """
         return self._run(operations.delete_plan(self._namespace, self._shards, name))
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordq.errors import InvalidName
+from coordq.errors import InvalidInput, is_error
 from coordq.interfaces.cli.agents.route import route_command
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.coordination.consensus_option import (
@@ -170,7 +170,9 @@ def _operator() -> str:
     """The user's name if it is a valid name for an operator."""
     try:
         return check_name("operator", user_name())
-    except InvalidName:
+    except InvalidInput as error:
+        if not is_error(error, "invalid-name"):
+            raise
         return "operator"
 
 

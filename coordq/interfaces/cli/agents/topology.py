@@ -50,7 +50,10 @@ topology_command = CLIGroup(
 def _parse(
     *, kind: str | None, members: tuple[str, ...], file: Path | None, **options: Any
 ) -> tuple[str | Topology, tuple[str, ...] | None, dict[str, Any]]:
-    """The arguments for `client.topology.set`. Raises UsageError or InvalidTopology."""
+    """The arguments for `client.topology.set`.
+
+    Raises UsageError or InvalidInput (invalid-topology).
+    """
     given = {
         _PLURALS.get(name, name): value
         for name, value in options.items()

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from coordq.errors import InvalidValue, NotFound
+from coordq.errors import InvalidInput, NotFound
 from coordq.file_reader import read_text
 from coordq.interfaces.cli.click_base import CLICommand, option, option_group
 from coordq.interfaces.cli.coordination.consensus_option import (
@@ -119,17 +119,19 @@ def log_command(
 
 
 def _read_value(given: str, *, text: bool) -> Any:
-    """Returns the value that an argument stands for. Raises InvalidValue."""
+    """Returns the value that an argument stands for. Raises InvalidInput (invalid-value)."""
     if given == "-":
         try:
             given = read_text(sys.stdin.buffer).removesuffix("\n")
         except ValueError as error:
-            raise InvalidValue(f"stdin cannot be used: {error}.") from error
+            raise InvalidInput(f"stdin cannot be used: {error}.", code="invalid-value") from error
     try:
         return given if text else read_json(given)
     except ValueError as error:
         if given.lstrip().startswith(("{", "[", '"')):
-            raise InvalidValue(f"The value is not JSON: {error}. For text add --text.") from error
+            raise InvalidInput(
+                f"The value is not JSON: {error}. For text add --text.", code="invalid-value"
+            ) from error
         return given
 
 

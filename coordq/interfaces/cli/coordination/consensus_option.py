@@ -63,7 +63,8 @@ def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None)
 def export_consensus_url(cli: GlobalOptions, in_file: str | None = None) -> str | None:
     """Checks the address of the store, and hands it to child processes, outside their arguments.
 
-    in_file: that of a fleet file, which only --consensus overrides. Raises InvalidURL.
+    in_file: that of a fleet file, which only --consensus overrides. Raises InvalidInput
+    (invalid-url).
     """
     url = in_file if cli.consensus is None and in_file is not None else consensus_url(cli)
     if url is not None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordq import file_reader
-from coordq.errors import InvalidMemoryEntry, MemoryEntryNotFound
+from coordq.errors import InvalidInput, NotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
@@ -110,8 +110,9 @@ def memory_forget(cli: GlobalOptions, *, ids: tuple[str, ...]) -> None:
     forgotten = [one for one in checked if cli.client.memory.forget(one)]
     cli.print({"forgotten": forgotten}, *(f"forgot {one}" for one in forgotten))
     if missing := [one for one in checked if one not in forgotten]:
-        raise MemoryEntryNotFound(
+        raise NotFound(
             f"The memory has no entry {', '.join(missing)}. `coordq memory search` lists ids.",
+            code="memory-entry-not-found",
             id=missing[0],
         )
 
@@ -138,11 +139,13 @@ def _read_data(argument: str) -> Any:
     try:
         return read_json(text)
     except ValueError as error:
-        raise InvalidMemoryEntry(f"--data is not JSON: {error}.", field="data") from error
+        raise InvalidInput(
+            f"--data is not JSON: {error}.", code="invalid-memory-entry", field="data"
+        ) from error
 
 
 def _read_file(file: str, field: str) -> str:
     try:
         return file_reader.read_text(sys.stdin.buffer if file == "-" else Path(file))
     except ValueError as error:
-        raise InvalidMemoryEntry(f"{file}: {error}.", field=field) from error
+        raise InvalidInput(f"{file}: {error}.", code="invalid-memory-entry", field=field) from error

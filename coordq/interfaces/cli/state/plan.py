@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordq.errors import PlanItemNotFound
+from coordq.errors import NotFound
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.param_types import TIME
@@ -37,7 +37,7 @@ def plan_command(_cli: GlobalOptions) -> None:
 
 
 def _open(cli: GlobalOptions, name: str) -> Plan:
-    """Open a plan; it is closed with the client. Raises PlanNotFound."""
+    """Open a plan; it is closed with the client. Raises NotFound (plan-not-found)."""
     return cli.client.plans.open(name, me=user_name(), create=False)
 
 
@@ -61,8 +61,9 @@ def plan_show(
     if item is not None:
         if item not in view:
             hint = did_you_mean(item, view.ids()) or "."
-            raise PlanItemNotFound(
+            raise NotFound(
                 f"Plan {name} has no item {item!r:.110}{hint} `coordq plan show {name}` lists all.",
+                code="plan-item-not-found",
                 item=item,
             )
         cli.print_fields(view[item].to_dict(), views.item_fields)

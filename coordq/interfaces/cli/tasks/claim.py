@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import click
 
-from coordq.errors import InvalidValue, TaskNotFound
+from coordq.errors import InvalidInput, TaskNotFound
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.message_body import read_text
@@ -136,4 +136,6 @@ def _read_result(given: str) -> Any:
     try:
         return read_json(text)
     except ValueError as error:
-        raise InvalidValue(f"--result is not JSON: {error}. For plain text use --text.") from error
+        raise InvalidInput(
+            f"--result is not JSON: {error}. For plain text use --text.", code="invalid-value"
+        ) from error
