@@ -56,7 +56,8 @@ class Evidence:
         else:
             return
         raise InvalidInput(
-            f"The evidence against {self.judge!r:.110} proves nothing: {problem}. Do not act on it.",
+            f"The evidence against {self.judge!r:.110} proves nothing: {problem}. "
+            "Do not act on it.",
             code="invalid-evidence",
         )
 

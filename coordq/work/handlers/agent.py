@@ -341,7 +341,8 @@ class Agent:
             if new.reads_mailbox and other.reads_mailbox and other.kind == new.kind:
                 kind = f"kind {new.kind!r}" if new.kind else "any kind"
                 raise InvalidInput(
-                    f"agent {self.name!r}: {other.fn.__name__!r} is for messages of {kind} already.",
+                    f"agent {self.name!r}: {other.fn.__name__!r} is for messages of "
+                    f"{kind} already.",
                     code="invalid-agent",
                 )
         self.listeners[new.name] = new

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq.errors import InvalidInput
+from coordq.errors import CoordqError
 from coordq.runtime.executor import loader
 from coordq.runtime.executor.import_paths import APP
 from coordq.runtime.executor.loader import Loaded, builtin_workers, load, source_files
@@ -209,7 +209,7 @@ def test_modules_have_the_same_names_in_a_spawned_process(folder: Path) -> None:
 # -- refused targets ------------------------------------------------------------------------------
 
 
-def refused(target: str | Path) -> InvalidInput:
+def refused(target: str | Path) -> CoordqError:
     before, path = private_modules(), list(sys.path)
     with raises_code("invalid-agent") as caught:
         load([str(target)])
