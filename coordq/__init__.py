@@ -17,6 +17,21 @@ if TYPE_CHECKING:
     from coordq.bus.session_view import Turn as Turn
     from coordq.causal_clock import CausalContext as CausalContext
     from coordq.causal_clock import CausalRelation as CausalRelation
+    from coordq.client.async_api._sync.delivery import Delivery as Delivery
+    from coordq.client.async_api._sync.flows import FlowHandle as FlowHandle
+    from coordq.client.async_api._sync.sessions import Session as Session
+    from coordq.client.async_api._sync.tasks import TaskHandle as TaskHandle
+    from coordq.client.async_api.coordination._sync.consensus import (
+        ConsensusGroup as ConsensusGroup,
+    )
+    from coordq.client.async_api.coordination._sync.consensus import (
+        connect_consensus as connect_consensus,
+    )
+    from coordq.client.async_api.coordination._sync.consensus_log import (
+        ConsensusLog as ConsensusLog,
+    )
+    from coordq.client.async_api.coordination._sync.gossip import connect_gossip as connect_gossip
+    from coordq.client.async_api.coordination._sync.leader_term import LeaderTerm as LeaderTerm
     from coordq.client.async_api.coordination.consensus import (
         AsyncConsensusGroup as AsyncConsensusGroup,
     )
@@ -33,9 +48,10 @@ if TYPE_CHECKING:
     from coordq.client.async_api.delivery import AsyncDelivery as AsyncDelivery
     from coordq.client.async_api.flows import AsyncFlowHandle as AsyncFlowHandle
     from coordq.client.async_api.sessions import AsyncSession as AsyncSession
+    from coordq.client.async_api.state._sync.claimed_task import ClaimedTask as ClaimedTask
+    from coordq.client.async_api.state._sync.plan import Plan as Plan
     from coordq.client.async_api.state.claimed_task import AsyncClaimedTask as AsyncClaimedTask
     from coordq.client.async_api.state.plan import AsyncPlan as AsyncPlan
-    from coordq.client.async_api.subscription import AsyncSubscription as AsyncSubscription
     from coordq.client.async_api.tasks import AsyncTaskHandle as AsyncTaskHandle
     from coordq.client.async_client import AsyncClient as AsyncClient
     from coordq.client.async_client import connect_async as connect_async
@@ -43,18 +59,8 @@ if TYPE_CHECKING:
     from coordq.client.client import connect as connect
     from coordq.client.memory.at_work.assignment import Assignment as Assignment
     from coordq.client.operations.publish import PublishResult as PublishResult
-    from coordq.client.sync_api.coordination.consensus import ConsensusGroup as ConsensusGroup
-    from coordq.client.sync_api.coordination.consensus import connect_consensus as connect_consensus
-    from coordq.client.sync_api.coordination.consensus_log import ConsensusLog as ConsensusLog
-    from coordq.client.sync_api.coordination.gossip import connect_gossip as connect_gossip
-    from coordq.client.sync_api.coordination.leader_term import LeaderTerm as LeaderTerm
-    from coordq.client.sync_api.delivery import Delivery as Delivery
-    from coordq.client.sync_api.flows import FlowHandle as FlowHandle
-    from coordq.client.sync_api.sessions import Session as Session
-    from coordq.client.sync_api.state.claimed_task import ClaimedTask as ClaimedTask
-    from coordq.client.sync_api.state.plan import Plan as Plan
-    from coordq.client.sync_api.subscription import Subscription as Subscription
-    from coordq.client.sync_api.tasks import TaskHandle as TaskHandle
+    from coordq.client.pairs.async_subscription import AsyncSubscription as AsyncSubscription
+    from coordq.client.pairs.sync_subscription import Subscription as Subscription
     from coordq.consensus.byzantine.certificate import Certificate as Certificate
     from coordq.consensus.byzantine.evidence import Evidence as Evidence
     from coordq.consensus.byzantine.judge_list import JudgeList as JudgeList
@@ -125,7 +131,7 @@ _MODULE_OF = {
     "AsyncFlowHandle": "coordq.client.async_api.flows",
     "AsyncPlan": "coordq.client.async_api.state.plan",
     "AsyncSession": "coordq.client.async_api.sessions",
-    "AsyncSubscription": "coordq.client.async_api.subscription",
+    "AsyncSubscription": "coordq.client.pairs.async_subscription",
     "AsyncTaskHandle": "coordq.client.async_api.tasks",
     "Backoff": "coordq.work.handlers.backoff",
     "Batch": "coordq.work.handlers.batch",
@@ -133,16 +139,16 @@ _MODULE_OF = {
     "CausalContext": "coordq.causal_clock",
     "CausalRelation": "coordq.causal_clock",
     "Certificate": "coordq.consensus.byzantine.certificate",
-    "ClaimedTask": "coordq.client.sync_api.state.claimed_task",
+    "ClaimedTask": "coordq.client.async_api.state._sync.claimed_task",
     "Client": "coordq.client.client",
     "Context": "coordq.work.handlers.context",
     "CoordqError": "coordq.errors",
     "RouteDecision": "coordq.fleet.semantic.decision",
-    "Delivery": "coordq.client.sync_api.delivery",
+    "Delivery": "coordq.client.async_api._sync.delivery",
     "Depends": "coordq.work.handlers.injection",
     "Evidence": "coordq.consensus.byzantine.evidence",
     "Flow": "coordq.work.flow.flow",
-    "FlowHandle": "coordq.client.sync_api.flows",
+    "FlowHandle": "coordq.client.async_api._sync.flows",
     "ConsumerGroup": "coordq.bus.consumer_group",
     "GossipEvent": "coordq.engine.gossip.values",
     "GossipMember": "coordq.engine.gossip.values",
@@ -151,7 +157,7 @@ _MODULE_OF = {
     "Message": "coordq.bus.message",
     "Middleware": "coordq.work.handlers.middleware",
     "TaskOptions": "coordq.work.options",
-    "Plan": "coordq.client.sync_api.state.plan",
+    "Plan": "coordq.client.async_api.state._sync.plan",
     "PlanChange": "coordq.state.plans.records",
     "PlanConflict": "coordq.state.plans.records",
     "PlanInfo": "coordq.state.plans.calls",
@@ -172,14 +178,14 @@ _MODULE_OF = {
     "Retry": "coordq.work.handlers.control_exceptions",
     "SemanticRouter": "coordq.fleet.semantic.router",
     "SentTurn": "coordq.bus.session",
-    "Session": "coordq.client.sync_api.sessions",
+    "Session": "coordq.client.async_api._sync.sessions",
     "Snooze": "coordq.work.handlers.control_exceptions",
     "TaskState": "coordq.work.task",
     "Step": "coordq.work.flow.step",
-    "Subscription": "coordq.client.sync_api.subscription",
+    "Subscription": "coordq.client.pairs.sync_subscription",
     "Suspended": "coordq.work.handlers.control_exceptions",
     "Task": "coordq.work.task",
-    "TaskHandle": "coordq.client.sync_api.tasks",
+    "TaskHandle": "coordq.client.async_api._sync.tasks",
     "Topology": "coordq.fleet.topology.topology",
     "Turn": "coordq.bus.session_view",
     "advise_consensus": "coordq.fleet.consensus_advice",
@@ -189,8 +195,8 @@ _MODULE_OF = {
     "AsyncConsensusGroup": "coordq.client.async_api.coordination.consensus",
     "AsyncConsensusLog": "coordq.client.async_api.coordination.consensus_log",
     "AsyncLeaderTerm": "coordq.client.async_api.coordination.leader_term",
-    "ConsensusGroup": "coordq.client.sync_api.coordination.consensus",
-    "ConsensusLog": "coordq.client.sync_api.coordination.consensus_log",
+    "ConsensusGroup": "coordq.client.async_api.coordination._sync.consensus",
+    "ConsensusLog": "coordq.client.async_api.coordination._sync.consensus_log",
     "AddedEntry": "coordq.state.memory.entry",
     "Assignment": "coordq.client.memory.at_work.assignment",
     "MemoryRule": "coordq.state.memory.rule",
@@ -201,12 +207,12 @@ _MODULE_OF = {
     "ConsensusRecord": "coordq.state.memory.records",
     "ExpertVote": "coordq.state.memory.records",
     "LeaderInfo": "coordq.consensus.election",
-    "LeaderTerm": "coordq.client.sync_api.coordination.leader_term",
+    "LeaderTerm": "coordq.client.async_api.coordination._sync.leader_term",
     "LogEntry": "coordq.consensus.log",
     "RegistryEntry": "coordq.consensus.registry",
-    "connect_consensus": "coordq.client.sync_api.coordination.consensus",
+    "connect_consensus": "coordq.client.async_api.coordination._sync.consensus",
     "connect_consensus_async": "coordq.client.async_api.coordination.consensus",
-    "connect_gossip": "coordq.client.sync_api.coordination.gossip",
+    "connect_gossip": "coordq.client.async_api.coordination._sync.gossip",
     "connect_gossip_async": "coordq.client.async_api.coordination.gossip",
     "new_id": "coordq.ids",
     "synthesize": "coordq.work.flow.synthesis",

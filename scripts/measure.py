@@ -111,7 +111,7 @@ def table(size: CodeSize) -> Iterator[str]:
 
 def _sources(folder: Path) -> Iterator[Path]:
     for path in sorted(folder.rglob("*")):
-        if path.suffix in {".py", ".lua"} and "__pycache__" not in path.parts:
+        if path.suffix in {".py", ".lua"} and {"__pycache__", "_sync"}.isdisjoint(path.parts):
             yield path
 
 

@@ -11,7 +11,7 @@ from coordq import Client
 from coordq.bus import listener_registry as registry
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.question_cycle import HeldResource, QuestionWait, find_question_cycle
-from coordq.client.operations import audit
+from coordq.client.operations._sync.audit import Audit
 from coordq.errors import NotFound, SpawnKeyReused, StaleClaim
 from coordq.ids import child_id, shard_of
 from coordq.work.claim import Claim
@@ -36,7 +36,7 @@ def store(shards: ShardedNamespace) -> Readers:
     """Stores some of each kind, and returns who reads them."""
     readers = _store_messages(shards.client) | _store_signals(shards) | _store_waits(shards)
     readers |= _store_permits(shards)
-    readers["audit"] = lambda: list(audit.run(shards.client.engine, dry_run=False, shard=1))
+    readers["audit"] = lambda: Audit(shards.client.engine, 1).run()
     readers["other tasks"] = partial(_run_other_tasks, shards)
     return readers
 

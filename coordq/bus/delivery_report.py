@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coordq.engine.call import Call
+from coordq.errors import DeliveryIncomplete
 from coordq.json_fields import JSONFields
+
+NAMED_MAX: Final = 10
+"""How many groups an error message lists at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,3 +91,16 @@ def get_open_deliveries(
         ]
 
     return Call("bus/get_open_deliveries", shard, (place, entry_id, *groups), read)
+
+
+def check_delivered(report: DeliveryReport) -> None:
+    """Raises DeliveryIncomplete unless all groups have acknowledged a message."""
+    missing = [f"{one.group} ({one.state})" for one in report.groups if one.state != "acknowledged"]
+    if missing:
+        more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
+        raise DeliveryIncomplete(
+            f"Message {report.id} was published, but not acknowledged by "
+            f"{', '.join(missing[:NAMED_MAX])}{more}: see `coordq bus delivery {report.id}`.",
+            id=report.id,
+            missing=list(report.missing),
+        )

@@ -1,12 +1,13 @@
 """Causal order of messages, for publishers and consumers, shared by both clients."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import logging
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import chain, groupby
 from typing import Final
 
@@ -23,20 +24,16 @@ from coordq.bus.exclusive_consumer import (
 from coordq.bus.message import OutgoingMessage
 from coordq.bus.receive import extend_visibility
 from coordq.causal_clock import CausalContext
-from coordq.client import arguments
+from coordq.client.causal_options import CausalOptions
 from coordq.client.group_member import GroupMember
 from coordq.client.operations import bus, publish
-from coordq.client.operations.operation import BLOCK_S, Operation, chunks
+from coordq.client.operations.bus import publish_messages
 from coordq.client.operations.publish import OverflowPolicy, PublishResult
-from coordq.client.prefetch_buffer import (
-    EntryAck,
-    PrefetchBuffer,
-    PrefetchedMessage,
-    Settled,
-    settlements,
-)
+from coordq.client.prefetch_buffer import PrefetchBuffer
+from coordq.client.received_messages import EntryAck, PrefetchedMessage, Settled, settlements
 from coordq.clock import monotonic
-from coordq.engine.call import Call
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S, Call, chunks
 from coordq.errors import (
     ChannelFull,
     Conflict,
@@ -44,18 +41,12 @@ from coordq.errors import (
     GroupNotFound,
     InvalidInput,
     InvalidOption,
-    InvalidTime,
     NotFound,
     Refused,
 )
-from coordq.number_validation import whole
 from coordq.topics import matches
 from coordq.work.events import add_event
 
-TIMEOUT_S: Final = 5.0
-TIMEOUT_MAX_S: Final = 3600.0
-BUFFER_SIZE: Final = 256
-BUFFER_SIZE_MAX: Final = 10_000
 FIND_AGAIN_S: Final = 0.25
 """How often to ask for a message that another consumer holds, or that was given back."""
 GAP: Final = "bus-order-gap"
@@ -65,53 +56,37 @@ GAP: Final = "bus-order-gap"
 _clock_log = logging.getLogger("coordq.causal")
 
 
-def check_context(causal: object, *, once: bool = False) -> None:
-    """Raises InvalidOption unless `causal` is a CausalContext that can be used here, or None."""
-    if causal is None:
-        return
-    if not isinstance(causal, CausalContext):
-        raise InvalidOption(f"causal={causal!r:.60}: give a coordq.CausalContext.", option="causal")
-    if once:
-        raise InvalidOption(
-            "once=True and causal= cannot be combined: a repeated message would have another place "
-            "in the order. In a handler, publish it with `ctx.client.bus`.",
-            option="causal",
-        )
-
-
-def publish_in_order(
-    namespace: str,
-    shards: int,
+async def publish_in_order(
+    engine: AsyncEngine,
     messages: Sequence[OutgoingMessage],
     policy: OverflowPolicy,
     causal: CausalContext,
-) -> Operation[list[PublishResult]]:
+) -> list[PublishResult]:
     """Publishes messages, each after the one before. After a failed one, none is published."""
     done: list[PublishResult] = []
     for _, group in groupby(messages, lambda message: (message.channel, message.lane)):
         run = list(group)
-        for _, places in publish.batches(run, shards):
+        for _, places in publish.batches(run, engine.shards):
             some = [run[at] for at in places]
             try:
-                done += yield from _publish_run(namespace, shards, some, policy, causal)
+                done += await _publish_run(engine, some, policy, causal)
             except ChannelFull as error:
                 first = [each.id for each in messages].index(error.facts["ids"][0])
                 raise publish.channel_full(messages[first:], len(messages)) from error
     return done
 
 
-def _publish_run(
-    namespace: str,
-    shards: int,
+async def _publish_run(
+    engine: AsyncEngine,
     run: Sequence[OutgoingMessage],
     policy: OverflowPolicy,
     causal: CausalContext,
-) -> Operation[list[PublishResult]]:
+) -> list[PublishResult]:
     """Publishes messages of one channel and priority in one call, which takes the first ones."""
     reserved = causal.draw(run[0].channel, len(run))
     clocked = [each.with_clock(clock) for each, clock in zip(run, reserved.clocks, strict=True)]
     try:
-        results = yield from publish.publish_messages(namespace, shards, clocked, policy)
+        results = await publish_messages(engine, clocked, policy)
     except ChannelFull as error:
         causal.undo(reserved, len(run) - len(error.facts["ids"]))
         raise
@@ -129,86 +104,25 @@ def _publish_run(
 # -- subscribe -------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class CausalOptions:
-    """How a subscription keeps causal order."""
-
-    timeout_s: float = TIMEOUT_S
-    """For so long a message waits for those that it depends on."""
-    buffer_size: int = BUFFER_SIZE
-    """So many messages wait at most."""
-    context: CausalContext | None = None
-    """What is published with it depends on all that the subscription has delivered."""
-
-
-def causal_options(
-    order: object,
-    causal_timeout: object,
-    causal_buffer_size: object,
-    causal: object,
-    *,
-    ordered: object = None,
-) -> CausalOptions | None:
-    """Checks the arguments of `subscribe`. Returns None without causal order.
-
-    Raises InvalidOption, InvalidTime.
-    """
-    if order is None:
-        for option, value in (
-            ("causal_timeout", causal_timeout),
-            ("causal_buffer_size", causal_buffer_size),
-            ("causal", causal),
-        ):
-            if value is not None:
-                raise InvalidOption(f"{option}= needs order='causal'.", option=option)
-        return None
-    if order != "causal":
-        raise InvalidOption(f"order={order!r:.60}: use 'causal', or leave it out.", option="order")
-    if ordered:
-        raise InvalidOption(
-            "ordered=True and order='causal' cannot be combined: causal order keeps the order of "
-            "each publisher that asks for it.",
-            option="order",
-        )
-    check_context(causal)
-    size = BUFFER_SIZE
-    if causal_buffer_size is not None:
-        size = whole("causal_buffer_size", causal_buffer_size, least=1, most=BUFFER_SIZE_MAX)
-    context = causal if isinstance(causal, CausalContext) else None
-    return CausalOptions(_timeout_s(causal_timeout), size, context)
-
-
-def _timeout_s(causal_timeout: object) -> float:
-    if causal_timeout is None:
-        return TIMEOUT_S
-    seconds = arguments.timeout("causal_timeout", causal_timeout)
-    if seconds is None or seconds > TIMEOUT_MAX_S:
-        raise InvalidTime(
-            f"causal_timeout={causal_timeout!r}: give 0 to {TIMEOUT_MAX_S:g} seconds.",
-            option="causal_timeout",
-        )
-    return seconds
-
-
-def claim_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[None]:
+async def claim_group(engine: AsyncEngine, group: ConsumerGroup, consumer: str) -> None:
     """Makes `consumer` the only one of a group.
 
     Raises Conflict, InvalidOption, GroupNotFound.
     """
     if not group.patterns:
         try:
-            group = (yield from bus.group(shards, group.name)).group
+            group = (await bus.group(engine, group.name)).group
         except GroupNotFound:
             if group.name[:1] != "@":  # a mailbox is created by its first consumer
                 raise
     _check_not_ordered(group)
-    for shard in range(shards):
-        reply: ExclusiveConsumerReply = yield acquire_exclusive_consumer(
-            shard, group.name, consumer
-        )
+    for shard in range(engine.shards):
+        reply = await engine.run(acquire_exclusive_consumer(shard, group.name, consumer))
         if reply.owner:
             for earlier in range(shard):
-                yield acquire_exclusive_consumer(earlier, group.name, consumer, lease_s=0)
+                await engine.run(
+                    acquire_exclusive_consumer(earlier, group.name, consumer, lease_s=0)
+                )
             raise _conflict(group, reply)
 
 
@@ -221,10 +135,10 @@ def _check_not_ordered(group: ConsumerGroup) -> None:
         )
 
 
-def release_group(shards: int, group: ConsumerGroup, consumer: str) -> Operation[None]:
+async def release_group(engine: AsyncEngine, group: ConsumerGroup, consumer: str) -> None:
     """Lets others consume the group again."""
-    for shard in range(shards):
-        yield acquire_exclusive_consumer(shard, group.name, consumer, lease_s=0)
+    for shard in range(engine.shards):
+        await engine.run(acquire_exclusive_consumer(shard, group.name, consumer, lease_s=0))
 
 
 def _conflict(group: ConsumerGroup, reply: ExclusiveConsumerReply) -> Conflict:
@@ -248,8 +162,10 @@ class CausalPrefetchBuffer(PrefetchBuffer):
     Its consumer is the only one of the group.
     """
 
-    def __init__(self, member: GroupMember, prefetch: int, options: CausalOptions) -> None:
-        super().__init__(member, prefetch)
+    def __init__(
+        self, engine: AsyncEngine, member: GroupMember, prefetch: int, options: CausalOptions
+    ) -> None:
+        super().__init__(engine, member, prefetch)
         self._shards = member.shards
         self._context = options.context
         self._waiting = CausalBuffer[PrefetchedMessage](
@@ -260,27 +176,27 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         self._returned: deque[PrefetchedMessage] = deque()
         self._renewed_s = monotonic()
 
-    def open(self) -> Operation[None]:
+    async def open(self) -> None:
         """Claims the group and joins it. Raises Conflict if another consumer has it."""
-        yield from claim_group(self._shards, self.group, self.consumer)
+        await claim_group(self._engine, self.group, self.consumer)
         try:
-            yield from super().open()
+            await super().open()
             _check_not_ordered(self.group)
         except CoordqError:
             with suppress(CoordqError):
-                yield from release_group(self._shards, self.group, self.consumer)
+                await release_group(self._engine, self.group, self.consumer)
             raise
 
-    def close(self) -> Operation[None]:
+    async def close(self) -> None:
         """Gives back all messages, and lets others consume the group."""
-        yield from super().close()
-        yield from self._report_gaps()
-        yield from release_group(self._shards, self.group, self.consumer)
+        await super().close()
+        await self._report_gaps()
+        await release_group(self._engine, self.group, self.consumer)
 
-    def fetch(self, limit: int, settled: Settled) -> Operation[float]:
+    async def fetch(self, limit: int, settled: Settled) -> float:
         """Fetches messages and asks for missing ones. Returns for how many seconds to wait."""
-        wait_s = yield from super().fetch(limit, settled)
-        wait_s = min(wait_s, (yield from self._find_all_missing()))
+        wait_s = await super().fetch(limit, settled)
+        wait_s = min(wait_s, await self._find_all_missing())
         overdue_s = self.next_overdue_s()
         return wait_s if overdue_s is None else min(wait_s, overdue_s)
 
@@ -288,12 +204,12 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         """Takes none: `take` has to check the order first."""
         return []
 
-    def take(self, limit: int) -> Operation[list[PrefetchedMessage]]:
+    async def take(self, limit: int) -> list[PrefetchedMessage]:
         """Takes up to `limit` messages that wait for no other. Raises Conflict."""
         self.update()
-        yield from self._maintain_messages()
-        yield from self._report_gaps()
-        return (yield from super().take(limit))
+        await self._maintain_messages()
+        await self._report_gaps()
+        return await super().take(limit)
 
     # -- messages ------------------------------------------------------------------------------
 
@@ -353,7 +269,7 @@ class CausalPrefetchBuffer(PrefetchBuffer):
                 channels.append(channel)
         return found
 
-    def _find_all_missing(self) -> Operation[float]:
+    async def _find_all_missing(self) -> float:
         """Asks for missing predecessors. Returns in how many seconds to fetch again."""
         wait_s, asked = BLOCK_S, set[str]()
         while True:
@@ -365,13 +281,13 @@ class CausalPrefetchBuffer(PrefetchBuffer):
                 return wait_s
             for shard, channels in missing.items():
                 asked.update(channels)
-                again_s = self.learn((yield self.find_missing(shard, channels)))
+                again_s = self.learn(await self._engine.run(self.find_missing(shard, channels)))
                 wait_s = wait_s if again_s is None else min(wait_s, again_s)
 
-    def _report_gaps(self) -> Operation[None]:
+    async def _report_gaps(self) -> None:
         for event in self.gap_events():
             with suppress(CoordqError):  # the delivery says it, too; the event is for people
-                yield event
+                await self._engine.run(event)
 
     def find_missing(
         self, shard: int, channels: Sequence[str] = ()
@@ -414,23 +330,25 @@ class CausalPrefetchBuffer(PrefetchBuffer):
         """Returns how often `maintain` is needed."""
         return min(super().maintain_every_s(), self.group.visibility_s / 6)
 
-    def _maintain_messages(self) -> Operation[None]:
+    async def _maintain_messages(self) -> None:
         """Keeps all messages: there is no other consumer to give them to."""
         if self.renew_in_s() <= 0:
-            yield from self.renew()
+            await self.renew()
 
     def renew_in_s(self) -> float:
         """Returns in how many seconds `renew` is due."""
         every_s = min(self.group.visibility_s, 30.0) / 3
         return max(0.0, self._renewed_s + every_s - monotonic())
 
-    def renew(self) -> Operation[None]:
+    async def renew(self) -> None:
         """Extends the visibility of all messages, and renews the claim. Raises Conflict."""
         entries: dict[int, dict[int, EntryAck]] = {shard: {} for shard in range(self._shards)}
         for prefetched in (*self._waiting, *self.messages):
             entries[prefetched.entry.shard][id(prefetched.entry)] = prefetched.entry
         for shard, found in entries.items():
-            self.learn((yield self.find_missing(shard)))
+            self.learn(await self._engine.run(self.find_missing(shard)))
             for some in chunks(list(found.values())):
-                yield extend_visibility(shard, self.consumer, [entry.given for entry in some])
+                await self._engine.run(
+                    extend_visibility(shard, self.consumer, [entry.given for entry in some])
+                )
         self._renewed_s = monotonic()

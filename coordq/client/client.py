@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from coordq.client.async_api._sync.client import Client
 from coordq.client.consensus.configured_url import configured_url
-from coordq.client.sync_api.client import Client
 from coordq.engine.sync_engine import open_engine
 
 __all__ = ["Client", "connect"]

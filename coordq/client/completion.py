@@ -4,27 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-from coordq.blocking_waits import current_claims
 from coordq.engine.call import Call
 from coordq.errors import WaitTimeout
 from coordq.work import queries
 from coordq.work.task import Task
 
-if TYPE_CHECKING:
-    from coordq.client.request_reply import CycleDetector
-
 T = TypeVar("T")
-
-
-def cycle_detector() -> CycleDetector | None:
-    """Returns a detector for a handler that waits for a task or a flow; None for other callers."""
-    if not current_claims.get():
-        return None
-    from coordq.client.request_reply import CycleDetector
-
-    return CycleDetector("")
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,7 @@
 """A subscription as a member of its consumer group, shared by both clients."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import logging
@@ -12,7 +14,7 @@ from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.listener_registry import register_subscription
 from coordq.bus.receive import ReceiveResult, Settlement, ack_and_receive
 from coordq.client.operations import bus
-from coordq.client.operations.operation import Operation
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
 from coordq.errors import GroupNotFound
 
@@ -27,34 +29,37 @@ class GroupMember:
     """
 
     def __init__(
-        self, group: ConsumerGroup, consumer: str, shards: int, named: Sequence[int]
+        self, engine: AsyncEngine, group: ConsumerGroup, consumer: str, named: Sequence[int]
     ) -> None:
+        self._engine = engine
         self.group = group
         """After `join`, the group as Redis knows it."""
         self.consumer = consumer
-        self.shards = shards
+        self.shards = engine.shards
         self._asked = group
         self._named = named
         self._adds_patterns = bool(group.patterns) and not group.ephemeral
         self._owns_group = group.ephemeral
         self._joined: set[int] = set()
 
-    def join(self) -> Operation[None]:
+    async def join(self) -> None:
         """Creates the group, or applies the patterns and settings given to `subscribe`."""
         asked = self._asked
         if self._adds_patterns:
             for shard in range(self.shards):
-                yield register_subscription(shard, self.consumer, asked, "join", self._named)
+                await self._engine.run(
+                    register_subscription(shard, self.consumer, asked, "join", self._named)
+                )
         else:
-            yield from bus.add_group(self.shards, asked, only_new=True)
+            await bus.add_group(self._engine, asked, only_new=True)
         if not self._owns_group:
-            self.group = (yield from bus.group(1, asked.name)).group
+            self.group = (await bus.group(self._engine, asked.name, first_shard_only=True)).group
 
-    def receive(
+    async def receive(
         self, shard: int, limit: int, settled: Sequence[Settlement] = ()
-    ) -> Operation[ReceiveResult]:
+    ) -> ReceiveResult:
         """Settles messages and fetches up to `limit`. Raises GroupNotFound."""
-        taken: ReceiveResult = yield self._call(shard, limit, settled)
+        taken = await self._engine.run(self._call(shard, limit, settled))
         self._joined.add(shard)
         if taken.missing_groups:
             name = self.group.name
@@ -67,27 +72,31 @@ class GroupMember:
                 "subscription %s was silent for too long and may have missed messages", name
             )
             self._joined.discard(shard)
-            yield from self.join()
+            await self.join()
         return taken
 
-    def heartbeat(self) -> Operation[None]:
+    async def heartbeat(self) -> None:
         """Shows that the consumer is alive, and wakes another one if messages wait."""
         for shard in range(self.shards):
-            yield from self.receive(shard, 0)
+            await self.receive(shard, 0)
             if self._adds_patterns:
-                yield register_subscription(shard, self.consumer, self._asked, "renew")
+                await self._engine.run(
+                    register_subscription(shard, self.consumer, self._asked, "renew")
+                )
 
-    def leave(self) -> Operation[None]:
+    async def leave(self) -> None:
         """Gives back all held messages, also after a lost reply. Deletes an ephemeral group."""
         owned, self._owns_group = self._owns_group, False
         self._joined.clear()
         for shard in range(self.shards):
-            yield self._call(shard, 0, ())
+            await self._engine.run(self._call(shard, 0, ()))
             if self._adds_patterns:
-                yield register_subscription(shard, self.consumer, self._asked, "leave")
+                await self._engine.run(
+                    register_subscription(shard, self.consumer, self._asked, "leave")
+                )
         if owned:
             with suppress(GroupNotFound):
-                yield from bus.delete_group(self.shards, self.group.name)
+                await bus.delete_group(self._engine, self.group.name)
 
     def _call(self, shard: int, limit: int, settled: Sequence[Settlement]) -> Call[ReceiveResult]:
         return ack_and_receive(

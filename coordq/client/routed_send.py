@@ -4,115 +4,42 @@ The client makes a routing decision and runs `send_to_nearest`, until the messag
 agents or nobody is left. Agents that cannot receive it are skipped, with the reason.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 from coordq.bus.channel import mailbox
 from coordq.client import request_reply, topology_check
-from coordq.client.operations import agents, publish
-from coordq.client.operations.operation import Operation
-from coordq.errors import AgentNotFound, ChannelFull, InvalidMessage, NoRoute, TopologyDenied
+from coordq.client.operations import publish
+from coordq.client.operations.agent_directory import update_directory
+from coordq.client.operations.bus import publish_messages
+from coordq.client.routed_message import RoutedMessage, RoutedSendRequest, RoutedSendResult
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import AgentNotFound, ChannelFull, NoRoute, TopologyDenied
 from coordq.fleet.agents.directory import AWAY
 from coordq.fleet.agents.recommend import CLOSED, HALF_OPEN, HALF_OPEN_FACTOR, OPEN
 from coordq.fleet.topology.access import AccessView
-from coordq.json_fields import JSONFields
 
 if TYPE_CHECKING:
-    from coordq.client.operations.publish import OverflowPolicy, PublishResult
+    from coordq.client.operations.publish import PublishResult
     from coordq.client.routing_context import RoutingContext
     from coordq.fleet.semantic.decision import RouteCandidate, RouteDecision
-
-
-@dataclass(frozen=True, slots=True)
-class RoutedMessage(JSONFields):
-    """One message that was sent."""
-
-    to: str
-    """An agent, or the topic of a declared route or fallback."""
-    id: str
-    receivers: int
-    """How many groups receive it; for a mailbox one."""
-    shed: bool
-    """The channel was full and the message was dropped, as on_full="shed" asks."""
-    score: float | None
-    """Similarity, -1 to 1; None for the fallback."""
-    reasons: tuple[str, ...]
-    """Why it was chosen, in sentences."""
-
-
-@dataclass(frozen=True, slots=True)
-class RoutedSendResult(JSONFields):
-    """To whom a message was sent, and why."""
-
-    sent: tuple[RoutedMessage, ...]
-    """The most similar first; or the fallback alone."""
-    fallback: bool
-    """Whether it went to the fallback."""
-    skipped: Mapping[str, str]
-    """Agents that were similar enough but could not receive it, with the reason."""
-    decision: RouteDecision
-    """The similarities, and the texts that were compared."""
-
-    def explain(self) -> list[str]:
-        """Explains in sentences who received the message, who did not, and why."""
-        text = [f"{one.to}: {reason}" for one in self.sent for reason in one.reasons]
-        return text + [f"{name} was skipped: {why}" for name, why in self.skipped.items()]
-
-
-@dataclass(frozen=True, slots=True)
-class RoutedSendRequest:
-    """The checked arguments of `client.bus.route`."""
-
-    text: str
-    body: Any
-    top: int
-    threshold: float | None
-    fallback: str
-    """A topic or an agent; "": that of the router."""
-    policy: OverflowPolicy
-    envelope: dict[str, Any]
-
-    @property
-    def sender(self) -> str:
-        """The agent that sends; "" for somebody who is no agent."""
-        return str(self.envelope.get("sender") or "")
-
-
-def check_request(
-    text: str,
-    body: Any,
-    envelope: dict[str, Any],
-    policy: OverflowPolicy,
-    *,
-    top: int,
-    threshold: float | None,
-    fallback: str | None,
-) -> RoutedSendRequest:
-    """Checks all arguments before anything is sent. Raises InvalidInput and its subclasses."""
-    from coordq.fleet.semantic.router import check_top
-    from coordq.fleet.semantic.routes import check_text, check_threshold
-
-    check_text(text)
-    check_top(top)
-    if threshold is not None:
-        check_threshold(threshold)
-    if fallback is not None:
-        request_reply.channel_of(fallback)
-    if envelope.get("id") is not None:
-        raise InvalidMessage("Each receiver gets a message with its own id: leave out id=.")
-    publish.new_message(1, "*", body, envelope)
-    return RoutedSendRequest(text, body, top, threshold, fallback or "", policy, envelope)
 
 
 class RoutedSend:
     """One message on its way. topology: None if it need not be checked."""
 
     def __init__(
-        self, request: RoutedSendRequest, context: RoutingContext, topology: AccessView | None
+        self,
+        engine: AsyncEngine,
+        request: RoutedSendRequest,
+        context: RoutingContext,
+        topology: AccessView | None,
     ) -> None:
+        self._engine = engine
         self.request = request
         self.among: Collection[str] | None = None
         """The candidates for the next decision. None: all."""
@@ -129,30 +56,30 @@ class RoutedSend:
         self._denied: dict[str, TopologyDenied] = {}
         self._full: ChannelFull | None = None
 
-    def send_to_nearest(self, decision: RouteDecision, where: tuple[str, int]) -> Operation[None]:
+    async def send_to_nearest(self, decision: RouteDecision) -> None:
         """Sends to the nearest agents of a decision. where: namespace and number of shards.
 
         If skipped agents may have hidden others, `among` names the candidates of the next decision.
         Raises NoRoute, TopologyDenied, ChannelFull when nobody could receive the message.
         """
-        yield from self._load_candidates(decision)
+        await self._load_candidates(decision)
         while len(self._sent) < self.request.top:
             candidates = self._candidates(decision)[: self.request.top - len(self._sent)]
             stale = self._breakers.stale(one.route for one in candidates)
             if stale:
-                yield from self._breakers.ask(stale)
+                await self._breakers.ask(stale)
                 continue
             if not candidates:
                 break
             for one in candidates:
-                yield from self._send(one, decision, where)
+                await self._send(one, decision)
         if len(self._sent) < self.request.top and self._may_have_more_candidates(decision):
             done = self._done
             self.among = [name for name in self._router.routes if name not in done]
             if self.among:
                 return
         if not self._sent:
-            yield from self._fall_back(decision, where)
+            await self._fall_back(decision)
         least = min(-2.0 if one.score is None else one.score for one in self._sent)
         self.result = RoutedSendResult(
             sent=tuple(self._sent),
@@ -167,10 +94,10 @@ class RoutedSend:
     def _done(self) -> set[str]:
         return {one.to for one in self._sent} | set(self._skipped)
 
-    def _load_candidates(self, decision: RouteDecision) -> Operation[None]:
+    async def _load_candidates(self, decision: RouteDecision) -> None:
         """Updates the directory if it does not know a candidate."""
         if any(self._directory.get(one.route) is None for one in decision.candidates):
-            yield from agents.update_directory(self._directory)
+            await update_directory(self._engine, self._directory)
 
     def _near(self, one: RouteCandidate) -> bool:
         least = one.threshold if self.request.threshold is None else self.request.threshold
@@ -226,11 +153,9 @@ class RoutedSend:
         )
         return allowed.reason
 
-    def _send(
-        self, one: RouteCandidate, decision: RouteDecision, where: tuple[str, int]
-    ) -> Operation[None]:
+    async def _send(self, one: RouteCandidate, decision: RouteDecision) -> None:
         try:
-            published = yield from self._publish(one.route, where)
+            published = await self._publish(one.route)
         except AgentNotFound:
             self._skipped[one.route] = "it has no mailbox"
         except ChannelFull as error:
@@ -243,15 +168,15 @@ class RoutedSend:
             reasons = self._reasons(one, decision)
             self._sent.append(RoutedMessage(one.route, *published, one.score, reasons))
 
-    def _publish(self, to: str, where: tuple[str, int]) -> Operation[PublishResult]:
+    async def _publish(self, to: str) -> PublishResult:
         channel = (
             mailbox(to) if self._directory.get(to) is not None else request_reply.channel_of(to)
         )
         envelope = self.request.envelope
         if self._topology is not None:
             envelope = topology_check.allowed(self._topology, channel, envelope)
-        message = publish.new_message(where[1], channel, self.request.body, envelope)
-        return (yield from publish.publish_messages(*where, [message], self.request.policy))[0]
+        message = publish.new_message(self._engine.shards, channel, self.request.body, envelope)
+        return (await publish_messages(self._engine, [message], self.request.policy))[0]
 
     def _reasons(self, one: RouteCandidate, decision: RouteDecision) -> tuple[str, ...]:
         agent = self._directory.get(one.route)
@@ -267,14 +192,14 @@ class RoutedSend:
             reasons.append(f"it is offline, and {agent.stand_in.by} stands in for it")
         return tuple(reasons)
 
-    def _fall_back(self, decision: RouteDecision, where: tuple[str, int]) -> Operation[None]:
+    async def _fall_back(self, decision: RouteDecision) -> None:
         """Sends to the fallback.
 
         Without one, raises the reason why nobody could receive the message.
         """
         if not self._fallback:
             raise self._no_route(decision)
-        published = yield from self._publish(self._fallback, where)
+        published = await self._publish(self._fallback)
         if not published.receivers and not published.shed:
             raise self._no_route(
                 decision, f" Nor does any group subscribe to the fallback, {self._fallback}."

@@ -1,11 +1,14 @@
 """What a client knows of agents when it chooses among them."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from threading import Lock
 from typing import TYPE_CHECKING
 
 from coordq.client.operations.agent_selection import BreakerSnapshot
+from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.agents.directory import Directory
 
 if TYPE_CHECKING:
@@ -18,9 +21,9 @@ class RoutingContext:
     Thread-safe.
     """
 
-    def __init__(self, directory: Directory) -> None:
+    def __init__(self, engine: AsyncEngine, directory: Directory) -> None:
         self.directory = directory
-        self.breakers = BreakerSnapshot()
+        self.breakers = BreakerSnapshot(engine)
         self._lock = Lock()
         self._router: RegistryRouter | None = None
 

@@ -7,7 +7,7 @@ apart, and an operation can be tested without a server.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
@@ -16,6 +16,10 @@ T = TypeVar("T")
 Argument = str | bytes | int | float
 BLOCK_MIN_S: Final = 0.002
 """Redis 6.2 takes a millisecond, like 0, for "no limit"."""
+BLOCK_S: Final = 2.0
+"""No command blocks for longer: a wake-up can be lost, so Redis is asked again."""
+PAGE: Final = 500
+"""How many items one call handles, unless it has a limit of its own."""
 
 
 def blocking(seconds: float) -> str:
@@ -37,3 +41,9 @@ class Call(Generic[T]):
     replicas: int = 0
     """How many replicas the call waits for. If any, `read` gets the reply and how many have
     confirmed. See `coordq.engine.replication`."""
+
+
+def chunks(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
+    """Yields `items`, `size` at a time."""
+    for start in range(0, len(items), size):
+        yield items[start : start + size]

@@ -10,7 +10,7 @@ import json
 import zlib
 from collections.abc import Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from coordq.engine.call import Argument, Call
 from coordq.errors import UnrecognizedData
@@ -84,3 +84,11 @@ def copy_overrides(
     pairs = [text for name in agents for text in (name, settings.overrides.get(name, NO_OVERRIDES))]
     args: tuple[Argument, ...] = (version, int(last), settings.overrides_by, *pairs)
     return Call("consensus/copy_overrides", 0, args, bool)
+
+
+class CommittedSettings(NamedTuple):
+    """A version of the settings in a store."""
+
+    store_id: str
+    version: int
+    settings: StoredSettings

@@ -17,7 +17,6 @@ from contextlib import suppress
 from typing import Final
 
 from coordq.client.consensus.fleet_store import FleetStore
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.consensus.open_store import open_store
 from coordq.engine.consensus.store_url import parse_store_url
@@ -36,7 +35,7 @@ class MajorityGuard:
         self._engine = engine
         self._name = name
         self._store = open_store(url)
-        self._fleet = FleetStore(engine.namespace, lambda work: work(self._store), GRACE_MS / 1000)
+        self._fleet = FleetStore(engine, lambda work: work(self._store), GRACE_MS / 1000)
         self._known_url = parse_store_url(url).shown
         self._problem = ""
         """The last one that was logged."""
@@ -65,7 +64,7 @@ class MajorityGuard:
                 await self._learn_voters(binding.url)
             return
         try:
-            store_id, reached = await run_operation_async(self._engine, self._fleet.read_id()), True
+            store_id, reached = await self._fleet.read_id(), True
         except NoMajority:
             store_id, reached = binding.store_id, False
         except CoordqError as error:  # such as a wrong password, which is no partition

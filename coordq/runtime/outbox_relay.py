@@ -12,12 +12,12 @@ from typing import Final
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.operations.run_operation import run_operation_async
+from coordq.client.across_shards import flush_outbox
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError
 from coordq.runtime.redis_outages import RefusalBackoff
-from coordq.work.shards.outbox import flush_outbox, read_shards
+from coordq.work.shards.outbox import read_shards
 
 CHECK_S: Final = 2.0
 """How often a relay looks for entries that another one has left when it died."""
@@ -30,7 +30,7 @@ async def flush_outboxes(engine: AsyncEngine, *sources: int) -> int:
     amount = 0
     for source in sources or range(engine.shards):
         for target in await _targets(engine, source):
-            amount += await run_operation_async(engine, flush_outbox(source, target))
+            amount += await flush_outbox(engine, source, target)
     return amount
 
 
@@ -82,9 +82,7 @@ class OutboxRelay:
         while await pending.wait():
             pending.clear()
             try:
-                await run_operation_async(
-                    self._engine, flush_outbox(self._source, target, until_empty=True)
-                )
+                await flush_outbox(self._engine, self._source, target, until_empty=True)
                 refusals.logged = False
             except CoordqError as error:
                 await refusals.pause(f"flushing the outbox for shard {target}", error)

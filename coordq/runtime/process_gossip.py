@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordq import clock, settings
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.gossip_seeds import find_seeds
-from coordq.client.operations.run_operation import run_operation_async
+from coordq.client.operations.gossip_seeds import find_seeds
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.gossip.addresses import LOOPBACK, WILDCARDS, parse_seeds
 from coordq.engine.gossip.gossip_node import GossipSubscription
@@ -120,8 +119,8 @@ async def _refresh_seeds(member: LocalMember, engine: AsyncEngine, given: tuple[
     pause_s = 1.0  # short at first: processes that start together are not registered yet
     while True:
         with suppress(CoordqError):  # without Redis the last seeds stay
-            operation = find_seeds(engine.namespace, limit=SEEDS_LIMIT)
-            member.set_seeds((*given, *(await run_operation_async(engine, operation)).values()))
+            operation = find_seeds(engine, limit=SEEDS_LIMIT)
+            member.set_seeds((*given, *(await operation).values()))
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, SEEDS_S)
 

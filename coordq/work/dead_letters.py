@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.ids import shard_of
+from coordq.wording import pluralize
 from coordq.work.task import BY_LETTER, TaskState
 
 RETRYABLE: Final = frozenset({TaskState.FAILED, TaskState.CANCELLED, TaskState.SCHEDULED})
@@ -52,3 +53,13 @@ def delete_tasks(ids: Sequence[str]) -> Call[tuple[int, dict[str, str]]]:
         return reply[0], dict(zip(words[::2], words[1::2], strict=True))
 
     return Call("work/delete_tasks", shard_of(ids[0]), tuple(ids), read)
+
+
+def describe_kept(kept: Mapping[str, str]) -> str:
+    """Says how many dead letters a purge has kept, for what, and what becomes of them."""
+    first, *others = dict.fromkeys(kept.values())
+    holders = f"{first} and {len(others)} more" if others else first
+    return (
+        f"kept {pluralize(len(kept), 'dead letter')} for unfinished work ({holders}), "
+        "to be deleted when no longer needed"
+    )

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coordq.engine.call import Call
+from coordq.engine.call import Call, chunks
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.ids import is_id, shard_of
 from coordq.json_fields import parse_object
@@ -179,3 +179,11 @@ def read_completion(entry: bytes) -> tuple[str, Task]:
     """Read an entry of a mailbox: the id of a task that ended, and the task."""
     task_id, _, record = entry.partition(b"\n")
     return task_id.decode(), read_task(task_id.decode(), record)
+
+
+def by_shard(ids: Sequence[str]) -> list[list[str]]:
+    """Groups ids by shard, at most 500 in a group, as the Lua scripts take them."""
+    groups: dict[int, list[str]] = {}
+    for task_id in ids:
+        groups.setdefault(shard_of(check_task_id(task_id)), []).append(task_id)
+    return [list(chunk) for group in groups.values() for chunk in chunks(group)]

@@ -12,8 +12,8 @@ import pytest
 from coordq.bus import body as bodies
 from coordq.bus.message import Message, read_message
 from coordq.bus.reply import reply
+from coordq.client.async_api._sync.bus import BusAPI
 from coordq.client.client import Client
-from coordq.client.sync_api.bus import BusAPI
 from coordq.engine.sync_engine import Engine
 from coordq.errors import CoordqError
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from coordq.client.client import Client
 from coordq.client.operations.topology import TopologyCache
 from coordq.clock import monotonic
 from coordq.errors import BreakerOpen
+from tests.stepping import stepped
 
 
 def test_each_change_of_the_topology_is_seen(client: Client) -> None:
@@ -29,9 +28,9 @@ def test_each_change_of_the_topology_is_seen(client: Client) -> None:
 
 def test_a_read_that_a_change_overtakes_is_not_trusted(client: Client) -> None:
     """Its reply comes after the change, and holds what was before."""
-    cache = TopologyCache()
-    reading: Any = cache.compare(monotonic())
-    reply = client.engine.run(next(reading))
+    cache = TopologyCache(stepped(client.engine))
+    reading = cache.compare(monotonic())
+    reply = client.engine.run(reading.send(None))
 
     client.topology.set("mesh", ["a", "b"])
     with pytest.raises(StopIteration):

@@ -4,29 +4,30 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import coordq
-from coordq.client.sync_api.base import APIBase
+from coordq.client.async_api._sync.base import APIBase
 from coordq.work.handlers.task_function import AsyncTypedHandle, TypedHandle
+from generate_sync_client import read_sources, sync_modules
 
-ROOT = Path(__file__).parents[2]
-APIS = ROOT / "coordq" / "client" / "async_api"
+SYNC_MODULES = sync_modules(read_sources())
 
 
 def pairs() -> Iterator[tuple[type, type]]:
-    """Yields each class of the async API with its sync counterpart, the sync one first."""
+    """Yields each async class with its sync counterpart, the sync one first."""
     yield TypedHandle, AsyncTypedHandle
-    for path in sorted(APIS.rglob("*.py")):
-        module = ".".join(path.relative_to(APIS).with_suffix("").parts)
-        async_side = importlib.import_module(f"coordq.client.async_api.{module}")
-        sync_side = importlib.import_module(f"coordq.client.sync_api.{module}")
-        for name, kind in vars(async_side).items():
-            if inspect.isclass(kind) and kind.__module__ == async_side.__name__:
+    for async_name, sync_name in SYNC_MODULES.items():
+        if async_name.startswith("coordq.engine."):
+            continue  # the engines differ by design
+        sync_side = importlib.import_module(sync_name)
+        for name, kind in vars(importlib.import_module(async_name)).items():
+            if inspect.isclass(kind) and kind.__module__ == async_name:
                 yield getattr(sync_side, name.removeprefix("Async")), kind
 
 
@@ -111,3 +112,21 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
     """Lazy loading must not hide typing mistakes."""
     with pytest.raises(AttributeError, match="no attribute 'conect'"):
         _ = coordq.conect
+
+
+def test_the_sync_client_imports_no_async_module() -> None:
+    """Their classes are not those of the sync client, and importing them delays every start."""
+    program = (
+        "import sys, coordq\n"
+        "with coordq.connect('fake://') as client:\n"
+        "    client.tasks.why(client.tasks.enqueue('job').id)\n"
+        "    client.memory.add('fact')\n"
+        "    client.bus.subscribe('t.*').close()\n"
+        "print(*sys.modules)"
+    )
+
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, check=True
+    )
+
+    assert set(done.stdout.split()) & set(SYNC_MODULES) == set()

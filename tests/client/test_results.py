@@ -191,7 +191,7 @@ async def test_a_wait_can_be_cancelled_at_any_step(url: str, steps: int) -> None
 
 async def test_closing_at_once_takes_no_time(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """close() right after a wait began interrupts its listener; and no connection is left open."""
-    monkeypatch.setattr("coordq.client.async_api.completion_waiter.BLOCK_S", 300.0)
+    monkeypatch.setattr("coordq.client.pairs.async_completion_waiter.BLOCK_S", 300.0)
     aclient = await coordq.connect_async(url)
     waiting = asyncio.create_task(aclient.tasks.result((await aclient.tasks.enqueue("job")).id))
     await asyncio.sleep(0)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from coordq import connect
 from coordq.client.client import Client
-from coordq.client.operations.audit import AuditReport, run
+from coordq.client.operations._sync.audit import Audit
 from coordq.engine import keys
+from coordq.work.audit.checks import AuditReport
 
 TASKS = 600
 """More than a page."""
@@ -15,7 +16,7 @@ def audits(client: Client, *, dry_run: bool) -> list[AuditReport]:
     """One audit of each shard."""
     reports = []
     for shard in range(client.engine.shards):
-        *_, report = run(client.engine, dry_run=dry_run, shard=shard)
+        report = Audit(client.engine, shard, dry_run=dry_run).run()
         reports.append(report)
     return reports
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coordq import Agent, Client, ConsumerGroup, Context, Retry, connect
-from coordq.client.operations.audit import run
+from coordq.client.operations._sync.audit import Audit
 from coordq.errors import AskFailed, QuestionCycle
 from coordq.testing import InProcessWorker
 from tests.bus.bus_shard import BusShard
@@ -76,7 +76,7 @@ def test_handlers_that_run_again_a_day_later_publish_nothing_twice(client: Clien
             shard.execute("DEL", key)
     for number in range(client.engine.shards):
         BusShard(client.engine, number).pass_time(86_400_000)
-        assert not [*run(client.engine, dry_run=True, shard=number)][-1].findings
+        assert not Audit(client.engine, number, dry_run=True).run().findings
 
     with InProcessWorker(client, ada):
         client.tasks.signal("go")

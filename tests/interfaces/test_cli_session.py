@@ -10,8 +10,8 @@ import sys
 import pytest
 
 from coordq.bus.consumer_group import ConsumerGroup
+from coordq.client.async_api._sync.sessions import Session
 from coordq.client.client import Client
-from coordq.client.sync_api.sessions import Session
 from tests.interfaces.conftest import Shell
 
 NOBODY = "0" * 22

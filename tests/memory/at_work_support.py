@@ -9,8 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 import coordq
-from coordq.client.memory.at_work.event_recorder import EventRecorder
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.memory.at_work._sync.event_recorder import EventRecorder
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import open_async_engine
 from coordq.fleet.agents.directory import Directory
@@ -52,15 +51,15 @@ def run(client: coordq.Client, agent: str, name: str, outcomes: str) -> list[str
 
 def recorder(client: coordq.Client, epoch: int = 1) -> EventRecorder:
     """The recorder of a new term."""
-    return EventRecorder(client.namespace, 0, epoch, Directory(), Counter())
+    return EventRecorder(client.engine, 0, epoch, Directory(), Counter())
 
 
 def record_all(client: coordq.Client, epoch: int = 1) -> Counter[str]:
     """Records all events as a new leader; returns its counts."""
     counts = Counter[str]()
     for shard in range(client.engine.shards):
-        one = EventRecorder(client.namespace, shard, epoch, Directory(), counts)
-        while run_operation(client.engine, one.record_page()):
+        one = EventRecorder(client.engine, shard, epoch, Directory(), counts)
+        while one.record_page():
             pass
     return counts
 

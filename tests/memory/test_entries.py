@@ -15,7 +15,7 @@ import pytest
 import coordq
 from benchmarks.state import memory_quality
 from coordq import Client, ExpertVote, MemoryEntry
-from coordq.client.sync_api.state.memory import MemoryAPI
+from coordq.client.async_api.state._sync.memory import MemoryAPI
 from coordq.errors import CoordqError, MemoryEntryNotFound
 from coordq.state.memory import calls
 from coordq.state.memory.entry import ENTRY_BYTES_MAX

@@ -14,10 +14,9 @@ import pytest
 import coordq
 from coordq import Client
 from coordq.client.memory.at_work import recorder_settings
+from coordq.client.memory.at_work._sync.task_summaries import read_summaries
 from coordq.client.memory.at_work.claim_preference import set_preference
-from coordq.client.memory.at_work.event_recorder import record
-from coordq.client.memory.at_work.task_summaries import read_summaries
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.memory.at_work.recorder_settings import record
 from coordq.engine import agent_keys, keys, scripts
 from coordq.errors import CoordqError, MemoryFull, Refused, StaleEpoch
 from coordq.fleet.agents.track_record import (
@@ -80,7 +79,7 @@ def test_recorders_that_race_keep_each_event_once(client: Client) -> None:
     """The cursor decides; a replaced leader is refused, and brings back nothing forgotten."""
     client.memory.set_rule("all")
     paused = recorder(client)
-    run_operation(client.engine, paused.record_page())
+    paused.record_page()
     ids = run(client, "ada", "deploy", "f" * 40)
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: record_all(client, 2), range(4)))
@@ -89,7 +88,7 @@ def test_recorders_that_race_keep_each_event_once(client: Client) -> None:
     assert client.memory.track_records()[0].outcomes == "f" * 32
     client.memory.forget(client.memory.search()[0].id)
     with pytest.raises(StaleEpoch):
-        run_operation(client.engine, paused.record_page())
+        paused.record_page()
     with pytest.raises(StaleEpoch):
         client.engine.run(set_preference(1, 0, 500, {}))
     record_all(client, 3)
@@ -169,7 +168,9 @@ def test_rules_and_track_records_are_bounded(client: Client) -> None:
     client.engine.run(record(1, 0, (b"", b"1-1"), runs, (), summaries=ended))
 
     assert set(client.memory.track_records()) == set(runs[5:])
-    summaries = run_operation(client.engine, read_summaries(client.namespace))
+    summaries = read_summaries(
+        client.engine,
+    )
     assert {one.id for one in summaries} == {f"t{number}" for number in range(5, 2005)}
     with pytest.raises(Refused, match="100 rules"):
         client.memory.set_rule("more")

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coordq.client.memory.at_work.event_recorder import record
-from coordq.client.memory.tier_mover import TierMover
+from coordq.client.memory.at_work.recorder_settings import record
 from coordq.errors import MemoryFull
 from coordq.state.memory import calls
 from coordq.state.memory.entry import new_entry
@@ -70,9 +69,9 @@ def test_with_a_store_the_warm_tier_shrinks(
     assert 0.1 < share(server) < 0.25
 
     server.config(maxmemory=str(MAXMEMORY * 3 // 4))
-    assert tiers.run(TierMover(tiers.cold).is_due())
+    assert tiers.mover().is_due()
     tiers.maintain()
-    assert not tiers.run(TierMover(tiers.cold).is_due())
+    assert not tiers.mover().is_due()
 
 
 def test_the_states_of_cold_entries_count(

@@ -14,7 +14,6 @@ import pytest
 
 from benchmarks.state.postgres_server import PostgresServer
 from coordq import settings
-from coordq.client.memory.tier_mover import TierMover
 from coordq.errors import ColdStoreUnreachable
 from coordq.state.memory.retention import TierLimits
 from tests.clusters import Cluster
@@ -39,7 +38,7 @@ def test_postgres_may_end_its_sessions_before_any_step(
     end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'coordq'"
     tiers.memory.add("fact", importance=0)
     with psycopg.connect(postgres.url, autocommit=True) as db:
-        tiers.run(TierMover(tiers.cold).maintain(), lambda _: db.execute(end))
+        tiers.run(tiers.mover().maintain, lambda _: db.execute(end))
         assert tiers.found("fact") == {"fact": "cold"}
         db.execute(end)
 
@@ -58,7 +57,7 @@ def test_a_crash_of_postgres_between_copy_and_move_loses_nothing(
 
     try:
         with pytest.raises(ColdStoreUnreachable):
-            tiers.run(TierMover(tiers.cold).maintain(), crash)
+            tiers.run(tiers.mover().maintain, crash)
         assert tiers.memory.forget(added[0].id)
     finally:
         postgres.start()
@@ -83,10 +82,10 @@ def test_the_slot_may_move_before_any_step(
         list(map(tiers.memory.add, ("the twin", "twin", "port 80")))
         assert len(tiers.found()) == 3
         tiers.cold.limits = TierLimits(warm=0)
-        tiers.run(TierMover(tiers.cold).maintain(), move)
+        tiers.run(tiers.mover().maintain, move)
         tiers.memory.search("port")
         tiers.cold.limits = TierLimits()
-        tiers.run(TierMover(tiers.cold).maintain(), move)
+        tiers.run(tiers.mover().maintain, move)
 
         assert tiers.found() == {"the twin": "cold", "port 80": "warm"}
 

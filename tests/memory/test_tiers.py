@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from itertools import count
-from operator import call
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +17,11 @@ import pytest
 import coordq
 from benchmarks.state import memory as benchmark
 from coordq import errors, settings
-from coordq.client.memory.cold_tier import ColdTier
-from coordq.client.memory.tier_mover import TierMover
-from coordq.client.operations.operation import Operation
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.memory._sync.cold_tier import ColdTier
+from coordq.client.memory._sync.tier_mover import TierMover
 from coordq.engine import keys, scripts
 from coordq.engine.call import Call
+from coordq.engine.sync_engine import Engine
 from coordq.interfaces.doctor.memory_checks import check_cold_store, check_sqlite
 from coordq.runtime.supervisor.memory_janitor import CHECK_S, UNUSED_S, MemoryJanitor
 from coordq.runtime.supervisor.term import LeadershipTerm
@@ -33,6 +31,7 @@ from coordq.state.memory.retention import HALF_LIFE_MS, TierLimits, merge_key
 from tests.forms import FULL
 from tests.proxy import LossyProxy
 from tests.servers import Server
+from tests.stepping import observed
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -41,40 +40,59 @@ LONG_STORES = ["postgres", "redis"] if FULL else []
 each_store = pytest.mark.parametrize("store", ["sqlite", "postgres", "redis"], indirect=True)
 
 
+class ObservedColdTier(ColdTier):
+    """Calls `before` with each call to the cold store."""
+
+    def __init__(self, engine: Engine, before: Callable[[Any], object]) -> None:
+        super().__init__(engine, epoch="7")
+        self._before = before
+
+    def blocking(self, function: Callable[..., Any], *args: object) -> Any:
+        self._before(function)
+        return super().blocking(function, *args)
+
+
 class Tiers:
     """A client, and a leader whose steps the test controls."""
 
     def __init__(self, url: str, namespace: str) -> None:
         self.client = coordq.connect(url, namespace=namespace)
         self.memory, self.engine = self.client.memory, self.client.engine
-        self.cold = ColdTier(self.engine.address, call, epoch="7")
+        self._before: Callable[[Any], object] = id
+        engine = observed(self.engine, self._step)
+        self.cold = ObservedColdTier(engine, self._step)
+        self._observed = engine
         self.root = f"{keys.root(namespace, 0)}memory:"
 
-    def run(self, operation: Operation[Any], before: Callable[[Any], object] = id) -> Any:
-        """Runs an operation, and calls `before` with each step."""
+    def _step(self, step: object) -> None:
+        before, self._before = self._before, id  # what it runs itself is not observed
+        try:
+            before(step)
+        finally:
+            self._before = before
 
-        def observed() -> Operation[Any]:
-            reply = None
-            while True:
-                try:
-                    step = operation.send(reply)
-                except StopIteration as end:
-                    return end.value
-                before(step)
-                reply = yield step
+    def mover(self) -> TierMover:
+        """A new mover, whose steps `run` observes."""
+        return TierMover(self._observed, self.cold)
 
-        return run_operation(self.engine, observed())
+    def run(self, operation: Callable[[], Any], before: Callable[[Any], object]) -> Any:
+        """Runs an operation of `mover` or `cold`, and calls `before` with each step."""
+        self._before = before
+        try:
+            return operation()
+        finally:
+            self._before = id
 
     def maintain(self, **limits: int) -> None:
         self.cold.limits = TierLimits(**limits)
-        run_operation(self.engine, TierMover(self.cold).maintain())
+        self.mover().maintain()
 
     def found(self, text: str = "", **options: Any) -> dict[str, str]:
         entries = self.memory.search(text, limit=100, count_use=False, **options)
         return {entry.content: entry.tier for entry in entries}
 
     def rows(self) -> list[str]:
-        store, _ = self.run(self.cold.open())
+        store, _ = self.cold.open()
         return [row.text for row in store.page("", 100)] if store else []
 
     def redis(self, name: str, key: str, *args: Any) -> Any:
@@ -167,7 +185,7 @@ def test_anything_may_happen_before_any_step(tiers: Tiers, event: str) -> None:
         ids.extend(memory.add(text, importance=texts[text]).id for text in list(texts)[1:])
         tiers.cold.limits, steps = TierLimits(), count()
         try:
-            tiers.run(TierMover(tiers.cold).maintain(), interfere)
+            tiers.run(tiers.mover().maintain, interfere)
         except Killed:
             assert [memory.get(one).content for one in ids] == list(texts)
         if next(steps) <= at:
@@ -196,18 +214,18 @@ def test_each_reply_may_be_lost(proxy: LossyProxy, namespace: str) -> None:
             proxy.drop_reply(script.sha.encode())
 
     with closing(tiers):
-        memory, mover = tiers.memory, TierMover(tiers.cold)
+        memory, mover = tiers.memory, tiers.mover()
         kept, _ = memory.add("the twin"), memory.add("twin")
         tiers.cold.limits = TierLimits(warm=0)
-        tiers.run(mover.maintain(), drop)
+        tiers.run(mover.maintain, drop)
         for key in ("known", "counts", "store"):
             tiers.redis("DEL", key)
         assert tiers.found() == {"the twin": "cold"}
-        while tiers.run(mover.restore(), drop):
+        while tiers.run(mover.restore, drop):
             pass
         memory.search("twin")
         tiers.cold.limits = TierLimits()
-        tiers.run(mover.maintain(), drop)
+        tiers.run(mover.maintain, drop)
 
         assert (memory.get(kept.id).count, memory.stats().warm, memory.stats().cold) == (2, 1, 1)
         assert proxy.dropped == len(seen) == 8
@@ -307,9 +325,9 @@ def test_a_client_with_another_store_is_refused(
                 action()
         assert wrong.memory.forget(cold.id)
         assert wrong.found(tiers=["warm"]) == tiers.found() == {"warm": "warm"}
-        assert (tiers.run(tiers.cold.purge()), tiers.rows()) == (0, ["cold"])
+        assert (tiers.cold.purge(), tiers.rows()) == (0, ["cold"])
         monkeypatch.setattr("coordq.client.memory.cold_tier.TOMBSTONE_MS", -1000)
-        assert (tiers.run(tiers.cold.purge()), tiers.rows()) == (1, [])
+        assert (tiers.cold.purge(), tiers.rows()) == (1, [])
 
         wrong.memory.adopt_cold_store()
         assert wrong.found() == {"warm": "warm"}
@@ -456,7 +474,7 @@ def test_superseded_rows_do_not_crowd_out_others(tiers: Tiers) -> None:
     assert tiers.found("port") == {"port 443": "warm"}
     tiers.maintain()
 
-    assert tiers.run(tiers.cold.open())[0].get([old.id])[old.id].hidden
+    assert tiers.cold.open()[0].get([old.id])[old.id].hidden
 
 
 def test_a_real_supervisor_shares_the_file_of_the_embedded_server(tmp_path: Path) -> None:

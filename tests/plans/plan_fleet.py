@@ -9,8 +9,7 @@ from typing import Any
 import redis
 
 import coordq
-from coordq.client.operations.run_operation import run_operation
-from coordq.client.plans import operations
+from coordq.client.plans._sync import operations
 from coordq.engine import keys
 from coordq.state.plans.calls import PlanCursor
 
@@ -37,8 +36,8 @@ class PlanFleet(ExitStack):
         return self.client.plans.list()[0]
 
     def cursor(self) -> PlanCursor:
-        load = operations.load(self.namespace, PlanCursor("p", 0))
-        return run_operation(self.engine, load).cursor
+        load = operations.load(self._engine, PlanCursor("p", 0))
+        return load.cursor
 
     def keys(self, pattern: str = "plan*") -> list[bytes]:
         return sorted(self.redis.keys(self.root + pattern))

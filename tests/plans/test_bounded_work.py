@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coordq.client.plans.operations import new_replica
+from coordq.client.plans.stored_plan import new_replica
 from coordq.state.plans.replica import TITLES_PAGE
 
 

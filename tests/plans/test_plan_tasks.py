@@ -14,7 +14,7 @@ import pytest
 
 import coordq
 from coordq import Client, Flow, Plan, TaskOptions
-from coordq.client.plans.item_runs import ItemRuns
+from coordq.client.plans._sync.item_runs import ItemRuns
 from coordq.engine import keys, plan_keys, scripts
 from coordq.errors import Conflict, CoordqError, QueueFull, ReadOnly
 from coordq.work.flow.store import stage_pages
@@ -176,7 +176,7 @@ def test_each_script_has_one_effect_after_a_lost_reply(
     client: Client, plan: Plan, redis_server: Server, proxy: LossyProxy, engine: str
 ) -> None:
     """The caller still learns that it was the one that started the run."""
-    runs, flow = ItemRuns(client.namespace, 1, plan.name, 0), Flow("f")
+    runs, flow = ItemRuns(client.engine, plan.name, 0), Flow("f")
     plan.close()
     flow.task("build")
     request, staged = runs.task_request("build", None, TaskOptions()), flow.plan()

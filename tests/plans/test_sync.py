@@ -14,7 +14,7 @@ import pytest
 
 import coordq
 from coordq import CoordqError, clock
-from coordq.client.plans.operations import CHUNK_BYTES
+from coordq.client.plans._sync.operations import CHUNK_BYTES
 from coordq.errors import (
     ClientClosed,
     InvalidOption,

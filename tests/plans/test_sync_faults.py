@@ -14,10 +14,8 @@ from typing import Any
 import pytest
 
 import coordq
-from coordq.client.operations.run_operation import run_operation
-from coordq.client.plans import operations
+from coordq.client.plans._sync import operations
 from coordq.client.plans.replica_sync import ReplicaSync
-from coordq.engine.call import Call
 from coordq.errors import ReadOnly, RedisFull, RedisUnreachable, UnrecognizedData
 from coordq.state.plans import calls
 from tests.damage import VALUES
@@ -26,6 +24,7 @@ from tests.plans.plan_fleet import PlanFleet, settle
 from tests.proxy import LossyProxy
 from tests.replicas import SentinelGroup, cut
 from tests.servers import Server
+from tests.stepping import run_step, stepped
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -70,8 +69,16 @@ def test_a_replica_returns_from_a_cut(proxy: LossyProxy, fleet: PlanFleet, trims
 
 def manual_replica(fleet: PlanFleet, me: str) -> ReplicaSync:
     """A replica without background work: the test runs its steps."""
-    load = operations.load(fleet.namespace, calls.PlanCursor("p", 0))
-    return ReplicaSync(fleet.namespace, run_operation(fleet.engine, load), me, calls.PlanOptions())
+    load = operations.load(fleet.engine, calls.PlanCursor("p", 0))
+    return ReplicaSync(stepped(fleet.engine), load, me, calls.PlanOptions())
+
+
+def finish(fleet: PlanFleet, steps: Any) -> None:
+    """Runs all steps of an operation of a manual replica."""
+    reply = None
+    with suppress(StopIteration):
+        while True:
+            reply = run_step(fleet.engine, steps.send(reply))
 
 
 @pytest.mark.parametrize("trims", [0, 2])
@@ -79,19 +86,15 @@ def test_a_lost_reply_does_not_count_twice(fleet: PlanFleet, trims: int) -> None
     """Not even if the edit is in a snapshot by the time that its writer tries again."""
     ada, bob = fleet.open("ada"), manual_replica(fleet, "bob")
     bob.replica.plan.counter("n").add(1)
-    run_step(fleet, next(bob.send()))
+    run_step(fleet.engine, bob.send().send(None))
     bob.replica.plan.counter("n").add(10)
     for _ in range(trims):
         ada.trim()
 
     while bob.has_unsent:
-        run_operation(fleet.engine, bob.send())
+        finish(fleet, bob.send())
 
     assert settle(ada).counter("n").value == 11
-
-
-def run_step(fleet: PlanFleet, step: Any) -> Any:
-    return fleet.engine.run(step) if isinstance(step, Call) else fleet.execute(*step.words)
 
 
 @pytest.mark.parametrize("seed", range(100 if FULL else 6))
@@ -116,15 +119,16 @@ def test_any_order_of_calls_and_losses_converges(fleet: PlanFleet, seed: int) ->
         elif roll < 0.31 and seed % 2:
             roll_back()
         else:
-            steps, reply = running.pop(one, (chance.choice([one.send, one.receive])(), None))
+            begin = chance.choice([one.send, one.receive])
+            steps, reply = running.pop(one, None) or (begin(), None)
             with suppress(StopIteration):
-                running[one] = steps, run_step(fleet, steps.send(reply))
+                running[one] = steps, run_step(fleet.engine, steps.send(reply))
 
     fleet.redis.hdel(fleet.root + "plan:p", "trim_until")
     for one in replicas * 2:
-        run_operation(fleet.engine, one.receive())
+        finish(fleet, one.receive())
         while one.has_unsent:
-            run_operation(fleet.engine, one.send())
+            finish(fleet, one.send())
     replicas.append(manual_replica(fleet, "new"))
     assert [one.replica.plan.counter("n").value for one in replicas] == [edits] * 4
 

@@ -9,7 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-FILES = sorted(path for folder in ("coordq", "scripts") for path in (ROOT / folder).rglob("*.py"))
+FILES = sorted(
+    path
+    for folder in ("coordq", "scripts")
+    for path in (ROOT / folder).rglob("*.py")
+    if "_sync" not in path.parts
+)
 
 
 def words(name: str) -> set[str]:

@@ -13,7 +13,7 @@ from importlinter.cli import lint_imports
 import measure
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGE = sorted((ROOT / "coordq").rglob("*.py"))
+PACKAGE = sorted(path for path in (ROOT / "coordq").rglob("*.py") if "_sync" not in path.parts)
 
 FILE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 60

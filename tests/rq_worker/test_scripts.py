@@ -10,7 +10,7 @@ import pytest
 from rq import Queue
 from rq.utils import as_text
 
-from coordq.client.operations import audit
+from coordq.client.operations._sync.audit import Audit
 from coordq.engine import keys
 from coordq.engine.call import Call
 from coordq.engine.sync_engine import Engine, open_engine
@@ -68,7 +68,7 @@ def test_each_job_goes_to_one_of_many(engine: Engine, queue: Queue) -> None:
         taken = [job_id for ids in pool.map(take, range(8)) for job_id in ids]
 
     assert sorted(taken) == sorted(job.id for job in jobs)
-    assert [one for report in audit.run(engine, dry_run=True) for one in report.findings] == []
+    assert Audit(engine, dry_run=True).run().findings == []
 
 
 def test_a_repeated_claim_takes_no_second_job(engine: Engine, queue: Queue) -> None:

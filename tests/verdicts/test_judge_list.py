@@ -15,8 +15,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 import coordq
+from coordq.client.async_api.coordination._sync.judges import JudgesAPI
 from coordq.client.judge_files import read_judge_list, read_key, write_judge_list
-from coordq.client.sync_api.coordination.judges import JudgesAPI
 from coordq.consensus.byzantine.messages import Phase
 from coordq.errors import InvalidEvidence, InvalidJudgeList
 from coordq.interfaces.cli.root import cli

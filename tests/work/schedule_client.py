@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordq.client.operations import schedules as plans
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.operations._sync import schedules as plans
 from coordq.engine.call import Call
 from coordq.work.schedules import store
 from coordq.work.schedules.declared import build_schedule
@@ -30,9 +29,7 @@ class ScheduleClient:
         if "every" not in given and "cron" not in given:
             given["every"] = 3600
         made = build_schedule(name, task, args, given)
-        return run_operation(
-            self.shard.engine, plans.add(1, made, paused=paused, may_replace=replace)
-        )
+        return plans.add(self.shard.engine, made, paused=paused, may_replace=replace)
 
     def view(self, name: str = "s") -> ScheduleView:
         """Read a schedule."""

@@ -1,14 +1,10 @@
 """What all APIs of the async client share."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-from typing import TypeVar
-
-from coordq.client.operations.operation import Operation
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine.async_engine import AsyncEngine
-
-R = TypeVar("R")
 
 
 class AsyncAPIBase:
@@ -18,6 +14,3 @@ class AsyncAPIBase:
         self._engine = engine
         self._namespace = engine.namespace
         self._shards = engine.shards
-
-    async def _run(self, operation: Operation[R]) -> R:
-        return await run_operation_async(self._engine, operation)

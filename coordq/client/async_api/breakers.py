@@ -1,22 +1,26 @@
 """`client.breakers`: circuit breakers, retry budgets and bulkheads."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.async_api.concurrency import sleep, time_limit
 from coordq.client.operations import breakers
 from coordq.client.operations.breakers import BreakerCache, GuardOptions
+from coordq.client.pairs.async_concurrency import sleep, time_limit
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import ReadOnly, RedisUnreachable
+from coordq.errors import BreakerNotFound, ReadOnly, RedisUnreachable
+from coordq.fleet import own_changes
 from coordq.fleet.breaker import store
 from coordq.fleet.breaker.bulkhead import AsyncBulkhead
 from coordq.fleet.breaker.local_state import LocalBreakerState
 from coordq.fleet.breaker.store import BreakerReply, BreakerView, CallReport
+from coordq.fleet.breaker.thresholds import make_thresholds
 
 T = TypeVar("T")
 REPORT_TIMEOUT_S: Final = 1.0
@@ -136,18 +140,26 @@ class AsyncBreakersAPI(AsyncAPIBase):
 
     async def list(self) -> tuple[BreakerView, ...]:
         """Returns up to 1,000 breakers, the most recently changed first."""
-        return await self._run(breakers.list_breakers())
+        return await self._engine.run(store.get_breakers())
 
     async def get(self, subject: str) -> BreakerView:
         """Returns one breaker as it is now. Raises BreakerNotFound."""
-        return await self._run(breakers.get(subject))
+        (view,) = await self._engine.run(store.get_breakers(subject))
+        if not view.known:
+            found = await self.list()
+            names = ", ".join(one.subject for one in found[:20]) or "none yet"
+            raise BreakerNotFound(
+                f"There is no breaker for {subject!r}; there are: {names}.", subject=subject
+            )
+        seen: BreakerView = view
+        return seen
 
     async def states(self, *subjects: str) -> dict[str, str]:
         """Returns the state of each subject: closed, open, or half-open when a call may be tried.
 
         An unknown subject is closed.
         """
-        return await self._run(breakers.states(subjects))
+        return await read_states(self._engine, subjects)
 
     async def set(self, subject: str, **thresholds: Any) -> BreakerView:
         """Gives a breaker its own thresholds. What is left out has the default.
@@ -157,26 +169,46 @@ class AsyncBreakersAPI(AsyncAPIBase):
         longer than `slow` seconds (0: none is slow). After `recovery` (30 s) it tries `probes` (3)
         calls. Raises InvalidBreaker, InvalidName.
         """
-        return await self._run(breakers.set_thresholds(subject, thresholds))
+        return await self._set_thresholds(subject, thresholds)
+
+    async def _set_thresholds(self, subject: str, given: dict[str, Any] | None) -> BreakerView:
+        """Gives a breaker its own thresholds, or with None the default ones."""
+        with own_changes.BREAKERS.changing():
+            await self._engine.run(
+                store.set_thresholds(subject, None if given is None else make_thresholds(**given))
+            )
+        (view,) = await self._engine.run(store.get_breakers(subject))
+        seen: BreakerView = view
+        return seen
 
     async def unset(self, subject: str) -> BreakerView:
         """Gives a breaker the default thresholds again."""
-        return await self._run(breakers.set_thresholds(subject, None))
+        return await self._set_thresholds(subject, None)
 
     async def open(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Opens a breaker until `reset`. This process follows at once, others within a second."""
-        return await self._run(breakers.force(subject, "open", by=by, reason=reason))
+        return await self._force(subject, "open", by=by, reason=reason)
+
+    async def _force(self, subject: str, what: str, *, by: str, reason: str) -> BreakerView:
+        """Opens or closes a breaker, or lets it follow its calls again."""
+        if what == "reset":
+            await self.get(subject)
+        with own_changes.BREAKERS.changing():
+            await self._engine.run(store.override(subject, what, by=by, reason=reason))
+        (view,) = await self._engine.run(store.get_breakers(subject))
+        seen: BreakerView = view
+        return seen
 
     async def close(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker until `reset`, however many calls fail."""
-        return await self._run(breakers.force(subject, "closed", by=by, reason=reason))
+        return await self._force(subject, "closed", by=by, reason=reason)
 
     async def reset(self, subject: str, *, reason: str = "", by: str = "operator") -> BreakerView:
         """Closes a breaker and clears its counters; then it follows its calls again.
 
         Raises BreakerNotFound.
         """
-        return await self._run(breakers.force(subject, "reset", by=by, reason=reason))
+        return await self._force(subject, "reset", by=by, reason=reason)
 
     # -- for guards and workers ----------------------------------------------------------------
 
@@ -265,3 +297,19 @@ class AsyncBreakersAPI(AsyncAPIBase):
             state.update(reply, monotonic())
             state.asked_s = began_s
         return reply
+
+
+async def read_states(engine: AsyncEngine, subjects: Sequence[str]) -> dict[str, str]:
+    """Reads the state that a caller would meet now, by subject.
+
+    A state that an operator has forced counts. A breaker that was open for long enough is
+    half-open: it waits for a probe, and callers that skipped it would skip it forever.
+    """
+    if not subjects:
+        return {}
+    found = await engine.run(store.get_breakers(*subjects))
+    return {one.subject: one.forced or _due(one) for one in found}
+
+
+def _due(view: BreakerView) -> str:
+    return "half-open" if view.state == "open" and not view.wait_ms else view.state

@@ -1,5 +1,7 @@
 """`client.bus`: publish messages, ask questions, and subscribe to both."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import os
@@ -10,10 +12,18 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from coordq.blocking_waits import blocking_call_hook, waiting
-from coordq.bus.channel import BROADCAST, mailbox
+from coordq.bus import channel_capacity, queries
+from coordq.bus.channel import BROADCAST, check_channel, mailbox, shard_of_channel
 from coordq.bus.channel_capacity import ChannelCapacity
 from coordq.bus.consumer_group import ConsumerGroup, explicit_settings
-from coordq.bus.delivery_report import DeliveryReport
+from coordq.bus.delivery_report import (
+    DeliveryLogLine,
+    DeliveryReport,
+    GroupDelivery,
+    check_delivered,
+    get_open_deliveries,
+    search_delivery_log,
+)
 from coordq.bus.message import OutgoingMessage
 from coordq.bus.queries import ChannelView, GroupView
 from coordq.bus.question_cycle import order_resource
@@ -21,28 +31,30 @@ from coordq.bus.reply import Reply
 from coordq.causal_clock import CausalContext
 from coordq.client import arguments, causal_order, request_reply, topology_check
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.async_api.batcher import AsyncBatcher
 from coordq.client.async_api.bus_dead_letters import AsyncBusDeadLettersAPI
-from coordq.client.async_api.concurrency import per_loop, sleep
-from coordq.client.async_api.reply_waiter import AsyncReplyWaiter
-from coordq.client.async_api.subscription import AsyncSubscription
+from coordq.client.causal_options import causal_options, check_context
+from coordq.client.cycle_detector import CycleDetector
 from coordq.client.group_member import GroupMember
 from coordq.client.operations import bus, publish
+from coordq.client.operations.bus import publish_messages
 from coordq.client.operations.publish import TIMEOUT_S, Item, OverflowPolicy, PublishResult
-from coordq.client.prefetch_buffer import (
-    PREFETCH,
-    PrefetchBuffer,
-    consumer_group,
-    new_consumer_name,
-)
+from coordq.client.pairs.async_batcher import AsyncBatcher
+from coordq.client.pairs.async_concurrency import per_loop, sleep
+from coordq.client.pairs.async_reply_waiter import AsyncReplyWaiter
+from coordq.client.pairs.async_subscription import AsyncSubscription
+from coordq.client.prefetch_buffer import PREFETCH, PrefetchBuffer
+from coordq.client.received_messages import consumer_group, new_consumer_name
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import ChannelFull, CoordqError
+from coordq.engine.call import chunks
+from coordq.errors import ChannelFull, ChannelNotFound, CoordqError, InvalidMessage, MessageNotFound
 from coordq.fleet.topology.access import AccessView
+from coordq.ids import is_id, shard_of
+from coordq.number_validation import whole
 
 if TYPE_CHECKING:
     from coordq.client.async_api.routing import AsyncRoutingAPI
-    from coordq.client.routed_send import RoutedSendResult
+    from coordq.client.routed_message import RoutedSendResult
 
 
 class AsyncBusAPI(AsyncAPIBase):
@@ -137,12 +149,11 @@ class AsyncBusAPI(AsyncAPIBase):
         policy: OverflowPolicy,
         causal: CausalContext | None,
     ) -> list[PublishResult]:
-        where = self._namespace, self._shards
         if causal is None:
-            return await self._run(publish.publish_messages(*where, messages, policy))
-        causal_order.check_context(causal, once=policy.once)
+            return await publish_messages(self._engine, messages, policy)
+        check_context(causal, once=policy.once)
         async with causal.turn_async:
-            return await self._run(causal_order.publish_in_order(*where, messages, policy, causal))
+            return await causal_order.publish_in_order(self._engine, messages, policy, causal)
 
     def derive_id(self, channel: str, origin: str, key: str, /) -> str:
         """Returns an id that is the same for the same arguments, for `publish(..., once=True)`.
@@ -178,7 +189,7 @@ class AsyncBusAPI(AsyncAPIBase):
                 ids=[published.id],
             )
         if wait_s is not None and published.receivers:
-            bus.check_delivered(await self.delivery(published.id, wait=wait_s))
+            check_delivered(await self.delivery(published.id, wait=wait_s))
         return published
 
     async def delivery(
@@ -192,14 +203,62 @@ class AsyncBusAPI(AsyncAPIBase):
         others, for turns of sessions, and for messages without receivers; InvalidMessage.
         """
         deadline, pause_s = monotonic() + (arguments.timeout("wait", wait) or 0), 0.005
-        report = await self._run(bus.delivery(self._shards, message_id))
+        report = await self._delivery(message_id)
         if wait and not report.ended:
             with waiting(), blocking_call_hook.get()():
                 while not report.ended and (left_s := deadline - monotonic()) > 0:
                     await sleep(min(pause_s, left_s))
                     pause_s = min(2 * pause_s, 0.25)
-                    report = await self._run(bus.delivery(self._shards, message_id))
+                    report = await self._delivery(message_id)
         return report
+
+    async def _delivery(self, message_id: str) -> DeliveryReport:
+        """Reads what became of a message. Raises InvalidMessage, MessageNotFound."""
+        if not isinstance(message_id, str) or not is_id(message_id):
+            raise InvalidMessage(f"{message_id!r:.60} is not an id: give `publish(...).id`.")
+        for offset in range(self._shards):  # an id that the publisher chose may name another shard
+            shard = (shard_of(message_id) + offset) % self._shards
+            lines = await self._read_delivery_log(shard, message_id)
+            while lines:
+                states = await self._group_deliveries(shard, lines)
+                # A group that has given it up meanwhile looks as if it had acknowledged it.
+                before, lines = lines, await self._read_delivery_log(shard, message_id)
+                if lines == before:
+                    return DeliveryReport(message_id, lines[-1].place[1:], states)
+        raise MessageNotFound(
+            f"There is no record of message {message_id}. Check the id: a shard remembers about "
+            "its last 50,000 messages for a day, but no turns of sessions, and none without "
+            "receivers.",
+            id=message_id,
+        )
+
+    async def _group_deliveries(
+        self, shard: int, lines: Sequence[DeliveryLogLine]
+    ) -> tuple[GroupDelivery, ...]:
+        """Reads the state in each group, by the newest line that names the group."""
+        states: dict[str, GroupDelivery] = {}
+        for line in lines:
+            names = [name for name in line.groups.split(",") if name not in states]
+            if line.what in {"dead", "dropped"}:
+                states |= {
+                    name: GroupDelivery(name, line.what, reason=line.reason) for name in names
+                }
+                continue
+            states |= {name: GroupDelivery(name, "acknowledged") for name in names}
+            for some in chunks(names):
+                found = await self._engine.run(
+                    get_open_deliveries(shard, line.place, line.entry_id, some)
+                )
+                states |= {each.group: each for each in found}
+        return tuple(states[name] for name in sorted(lines[-1].groups.split(",")))
+
+    async def _read_delivery_log(self, shard: int, message_id: str) -> list[DeliveryLogLine]:
+        """Reads all lines about a message, the newest first; none if the first one has expired."""
+        cursor, lines = "+", list[DeliveryLogLine]()
+        while cursor:
+            cursor, page = await self._engine.run(search_delivery_log(shard, message_id, cursor))
+            lines += page
+        return lines if lines and lines[-1].what == "published" else []
 
     async def route(
         self,
@@ -231,18 +290,18 @@ class AsyncBusAPI(AsyncAPIBase):
         Raises the errors of `publish` and `client.routing.route`, and when nobody is left and there
         is no fallback: TopologyDenied, ChannelFull, or else NoRoute.
         """
-        from coordq.client.routed_send import RoutedSend, check_request
+        from coordq.client.routed_message import check_request
+        from coordq.client.routed_send import RoutedSend
 
         policy = publish.overflow_policy(on_full, timeout)
         request = check_request(
             text, body, envelope, policy, top=top, threshold=threshold, fallback=fallback
         )
         topology = await self._topology() if request.sender else None
-        send = RoutedSend(request, self._routing.context, topology)
-        where = self._namespace, self._shards
+        send = RoutedSend(self._engine, request, self._routing.context, topology)
         while send.result is None:
             decision = await self._routing.route(text, among=send.among)
-            await self._run(send.send_to_nearest(decision, where))
+            await send.send_to_nearest(decision)
         return send.result
 
     # -- ask -----------------------------------------------------------------------------------
@@ -281,7 +340,7 @@ class AsyncBusAPI(AsyncAPIBase):
         options.setdefault("id", publish.new_message_id(channel, self._shards))
         with self._replies.get().expect() as replies:
             envelope = request_reply.envelope(replies.address, limit_s, options)
-            detector = request_reply.CycleDetector(envelope["kind"])
+            detector = CycleDetector(self._engine, envelope["kind"])
             published = await self.publish(channel, body, **envelope)
             request_reply.check_received(to, published.receivers)
             collector = request_reply.ReplyCollector(published.id, to, limit_s, parts=parts)
@@ -298,7 +357,7 @@ class AsyncBusAPI(AsyncAPIBase):
                             break
                         if reply is None and monotonic() >= deadline:
                             raise collector.too_late()
-                        await self._run(detector.check(needs))
+                        await detector.check(needs)
                 for part in collector.take(reply):
                     yield part
 
@@ -354,16 +413,14 @@ class AsyncBusAPI(AsyncAPIBase):
             "abandon": idle_timeout,
         }
         made = consumer_group(patterns, group, **settings)
-        options = causal_order.causal_options(
-            order, causal_timeout, causal_buffer_size, causal, ordered=ordered
-        )
+        options = causal_options(order, causal_timeout, causal_buffer_size, causal, ordered=ordered)
         name = new_consumer_name() if consumer is None else arguments.claimant(consumer)
-        member = GroupMember(made, name, self._shards, explicit_settings(settings))
+        member = GroupMember(self._engine, made, name, explicit_settings(settings))
         subscription = AsyncSubscription(
             self._engine,
-            PrefetchBuffer(member, prefetch)
+            PrefetchBuffer(self._engine, member, prefetch)
             if options is None
-            else causal_order.CausalPrefetchBuffer(member, prefetch, options),
+            else causal_order.CausalPrefetchBuffer(self._engine, member, prefetch, options),
         )
         self._subscriptions[subscription] = os.getpid()
         return subscription
@@ -372,27 +429,46 @@ class AsyncBusAPI(AsyncAPIBase):
 
     async def groups(self) -> list[GroupView]:
         """Returns all consumer groups, by name."""
-        return await self._run(bus.groups(self._shards))
+        return await bus.groups(self._engine)
 
     async def group(self, name: str) -> GroupView:
         """Returns one consumer group. Raises GroupNotFound."""
-        return await self._run(bus.group(self._shards, name))
+        return await bus.group(self._engine, name)
 
     async def add_group(self, group: ConsumerGroup) -> None:
         """Creates or changes a consumer group. Messages wait for it from now on."""
-        await self._run(bus.add_group(self._shards, group))
+        await bus.add_group(self._engine, group)
 
     async def delete_group(self, name: str) -> None:
         """Deletes a consumer group, with the messages that wait for it. Raises GroupNotFound."""
-        await self._run(bus.delete_group(self._shards, name))
+        await bus.delete_group(self._engine, name)
 
     async def channels(self, *, limit: int = 100) -> list[ChannelView]:
         """Returns topics and mailboxes that hold messages, the most recently used first."""
-        return await self._run(bus.channels(self._shards, limit))
+        whole("limit", limit)
+        found: list[ChannelView] = []
+        for shard in range(self._shards):
+            offset = 0
+            while offset < limit:
+                page = await self._engine.run(
+                    queries.list_channels(shard, offset=offset, limit=min(500, limit))
+                )
+                found += page
+                offset += len(page)
+                if len(page) < min(500, limit):
+                    break
+        found.sort(key=lambda view: (-view.used_ms, view.name))
+        return found[:limit]
 
     async def channel(self, name: str) -> ChannelView:
         """Returns one topic or mailbox. Raises ChannelNotFound, InvalidTopic."""
-        return await self._run(bus.channel(self._shards, name))
+        shard = shard_of_channel(check_channel(name), self._shards)
+        found = await self._engine.run(queries.list_channels(shard, name))
+        if not found:
+            raise ChannelNotFound(
+                f"Channel {name!r} has no messages and had none lately: see `coordq bus list`."
+            )
+        return found[0]
 
     async def set_channel_capacity(self, channel: str, *, max_entries: int, max_bytes: int) -> None:
         """Limits how much a channel holds that is not acknowledged. Default: 10,000 or 32 MiB.
@@ -400,11 +476,16 @@ class AsyncBusAPI(AsyncAPIBase):
         channel: a topic, a mailbox, or a pattern; `**` is the default of all others.
         max_entries: 0 removes the setting. Raises InvalidTopic, InvalidOption.
         """
-        await self._run(bus.set_channel_capacity(self._shards, channel, max_entries, max_bytes))
+        for shard in range(self._shards):
+            await self._engine.run(
+                channel_capacity.set_channel_capacity(
+                    shard, channel, entries=max_entries, max_bytes=max_bytes
+                )
+            )
 
     async def channel_capacities(self) -> list[ChannelCapacity]:
         """Returns all that was set with `set_channel_capacity`, by channel or pattern."""
-        return await self._run(bus.channel_capacities())
+        return await self._engine.run(channel_capacity.get_channel_capacities(0))
 
     async def close(self) -> None:
         """Sends what is pending, closes subscriptions, and stops waiting for replies."""

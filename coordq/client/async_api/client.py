@@ -1,5 +1,7 @@
 """The async client: one object with an API for each subject."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
@@ -17,7 +19,7 @@ from coordq.client.async_api.events import read_events_async
 from coordq.client.async_api.fleet import AsyncFleetAPI
 from coordq.client.async_api.flows import AsyncFlowsAPI
 from coordq.client.async_api.limits import AsyncLimitsAPI
-from coordq.client.async_api.queues import AsyncQueuesAPI
+from coordq.client.async_api.queues import AsyncQueuesAPI, read_stats
 from coordq.client.async_api.routing import AsyncRoutingAPI
 from coordq.client.async_api.schedules import AsyncSchedulesAPI
 from coordq.client.async_api.sessions import AsyncSessionsAPI
@@ -26,7 +28,6 @@ from coordq.client.async_api.tenants import AsyncTenantsAPI
 from coordq.client.async_api.topology import AsyncTopologyAPI
 from coordq.client.async_api.workers import AsyncWorkersAPI
 from coordq.client.consensus.fleet_store import FleetStore
-from coordq.client.operations.queues import read_stats
 from coordq.engine.async_engine import AsyncEngine
 from coordq.work.events import Event
 from coordq.work.queue import NamespaceStats
@@ -74,7 +75,7 @@ class AsyncClient(AsyncAPIBase):
     def _fleet_store(self) -> FleetStore | None:
         if self.consensus_url is None:
             return None
-        return FleetStore(self._namespace, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
+        return FleetStore(self._engine, lambda work: self.consensus._on_store(work))  # noqa: SLF001, PLW0108 - not for users; made on first use
 
     @property
     def namespace(self) -> str:
@@ -143,7 +144,7 @@ class AsyncClient(AsyncAPIBase):
 
     async def stats(self) -> NamespaceStats:
         """Returns queues, counters and live workers at a glance."""
-        return await self._run(read_stats(self._shards))
+        return await read_stats(self._engine)
 
     def events(self, *, after: str = "0", follow: bool = False) -> AsyncIterator[Event]:
         """Yields what happened after a position in the event stream, oldest first.

@@ -1,16 +1,28 @@
 """`client.dead_letters`: tasks that failed for good."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations import dead_letters
+from coordq.client.operations import flow_lookup
 from coordq.client.operations.tasks import list_tasks
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import FlowNotFound, UnrecognizedData
+from coordq.work import dead_letters
+from coordq.work.dead_letters import describe_kept
+from coordq.work.flow.status.view import FlowView
 from coordq.work.options import to_seconds
+from coordq.work.queries import by_shard
 from coordq.work.task import Task, TaskState
+
+_log = logging.getLogger("coordq.flows")
 
 
 class AsyncDeadLettersAPI(AsyncAPIBase):
@@ -20,8 +32,8 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         self, *, queue: str = "", name: str = "", limit: int = 100
     ) -> builtins.list[Task]:
         """Returns dead letters, newest first, optionally of one queue or task name."""
-        return await self._run(
-            list_tasks(self._shards, state=TaskState.FAILED, queue=queue, name=name, limit=limit)
+        return await list_tasks(
+            self._engine, state=TaskState.FAILED, queue=queue, name=name, limit=limit
         )
 
     async def requeue(
@@ -40,7 +52,13 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         """
         arguments.chosen(ids, any_filter=bool(queue or name), everything=everything)
         chosen = [*ids] or await self._find(queue, name, 0, limit)
-        return await self._run(dead_letters.requeue(chosen))
+        done = 0
+        for group in by_shard(chosen):
+            answers = await requeue_and_warn(
+                self._engine, group, states=frozenset({TaskState.FAILED})
+            )
+            done += answers.count("ok")
+        return done
 
     async def purge(
         self,
@@ -64,13 +82,48 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         age_ms = int(to_seconds("older_than", older_than) * 1000)
         arguments.chosen(ids, any_filter=bool(queue or name or age_ms), everything=everything)
         chosen = [*ids] or await self._find(queue, name, age_ms, limit)
-        return await self._run(dead_letters.purge(chosen, on_kept))
+        done = 0
+        kept: dict[str, str] = {}
+        for group in by_shard(chosen):
+            page = await self._engine.run(dead_letters.delete_tasks(group))
+            done += page[0]
+            kept |= page[1]
+        if on_kept:
+            for task_id, holder in kept.items():
+                on_kept(task_id, holder)
+        elif kept:
+            _log.warning("The purge %s.", describe_kept(kept))
+        return done
 
     async def _find(
         self, queue: str, name: str, older_than_ms: int, limit: int
     ) -> builtins.list[str]:
-        return await self._run(
-            dead_letters.find_ids(
-                self._shards, queue=queue, name=name, older_than_ms=older_than_ms, limit=limit
-            )
+        tasks = await list_tasks(
+            self._engine, state=TaskState.FAILED, queue=queue, name=name, limit=limit
         )
+        if not older_than_ms or not tasks:
+            return [task.id for task in tasks]
+        clock: list[bytes] = await self._engine.execute(0, "TIME")
+        horizon = int(clock[0]) * 1000 - older_than_ms
+        return [task.id for task in tasks if task.since_ms <= horizon]
+
+
+async def requeue_and_warn(
+    engine: AsyncEngine, ids: Sequence[str], states: frozenset[TaskState]
+) -> list[str]:
+    """Requeues like `requeue_tasks`, and logs a warning for each flow that does not go on now."""
+    answers = await engine.run(dead_letters.requeue_with_flows(ids, states=states))
+    for flow_id in dict.fromkeys(flow_id for _, flow_id in answers if flow_id):
+        with suppress(FlowNotFound, UnrecognizedData):  # the tasks are requeued all the same
+            flow = await flow_lookup.get_flow_view(engine, flow_id, steps=False)
+            _log.warning("A step of flow %r runs again by itself. %s", flow.name, _advice(flow))
+    return [answer for answer, _ in answers]
+
+
+def _advice(flow: FlowView) -> str:
+    command = f"`coordq flow retry {flow.id}`"
+    if flow.state == TaskState.SUCCEEDED:
+        return f"The flow {flow.id} has succeeded without it, and does not use its result."
+    if flow.ended:
+        return f"The flow stays {flow.state} until you run {command}."
+    return f"Steps that its failure stopped follow when the rest of flow {flow.id} has ended."

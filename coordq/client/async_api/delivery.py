@@ -1,5 +1,7 @@
 """A message that a subscription has received."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
@@ -8,7 +10,7 @@ from uuid import uuid4
 from coordq.bus.message import Message
 from coordq.causal_clock import MissingMessage
 from coordq.client import arguments
-from coordq.client.prefetch_buffer import (
+from coordq.client.received_messages import (
     EntryAck,
     PrefetchedMessage,
     redelivery_delay_ms,
@@ -16,7 +18,7 @@ from coordq.client.prefetch_buffer import (
 )
 
 if TYPE_CHECKING:
-    from coordq.client.async_api.subscription import AsyncSubscription
+    from coordq.client.pairs.async_subscription import AsyncSubscription
 
 
 class AsyncDelivery:

@@ -1,29 +1,49 @@
 """`client.events()`: what happened in a namespace."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from typing import Any, Final
 
-from coordq.client.operations.events import last_position, read_page
-from coordq.client.operations.operation import BLOCK_S
-from coordq.client.operations.run_operation import run_operation_async
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.work.events import Event
+from coordq.engine.call import BLOCK_S, Argument
+from coordq.engine.schema import read_time
+from coordq.work.events import Event, read_entry
+
+PAGE: Final = 500
 
 
 async def read_events_async(
     engine: AsyncEngine, after: str, *, follow: bool
 ) -> AsyncIterator[Event]:
     """Yields the events of all shards after a position, and with `follow` waits for more."""
-    start = await run_operation_async(engine, last_position()) if after == "$" else after
+    start = await _last_position(engine) if after == "$" else after
     positions = dict.fromkeys(range(engine.shards), start)
     block_s = BLOCK_S / engine.shards if follow else 0.0
     while True:
         found = False
         for shard, position in positions.items():
-            page = read_page(engine.namespace, shard, position, block_s)
-            for event in await run_operation_async(engine, page):
+            page = _read_page(engine, shard, position, block_s)
+            for event in await page:
                 positions[shard], found = event.at, True
                 yield event
         if not (found or follow):
             return
+
+
+async def _last_position(engine: AsyncEngine) -> str:
+    """Returns the position in the stream for events from now on."""
+    return f"{read_time(await engine.execute(0, 'TIME'))}"
+
+
+async def _read_page(engine: AsyncEngine, shard: int, after: str, block_s: float) -> list[Event]:
+    """Reads up to 500 events of a shard, and waits up to `block_s` for the first."""
+    key = keys.events(keys.root(engine.namespace, shard))
+    block: tuple[Argument, ...] = ("BLOCK", int(block_s * 1000)) if block_s else ()
+    words = ("XREAD", "COUNT", PAGE, *block, "STREAMS", key, after)
+    reply: Any = await engine.execute(shard, *words, timeout_s=block_s)
+    entries = reply[0][1] if reply else []
+    return [event for entry in entries for event in read_entry(shard, entry)]

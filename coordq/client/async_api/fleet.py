@@ -1,14 +1,44 @@
 """`client.fleet`: the workers of a namespace, their leader, and whether they may work."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
+import secrets
+from dataclasses import replace
+from typing import Any, Final
+
 from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.consensus import fleet_settings
 from coordq.client.consensus.fleet_store import FleetStore
-from coordq.client.operations import fleet, ping
+from coordq.client.operations.agent_directory import update_directory
+from coordq.clock import monotonic
+from coordq.durations import format_duration
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.ping import AgentPing
+from coordq.errors import InvalidOption, Refused, WorkerNotFound
+from coordq.fleet import read_only as fleet_read_only
+from coordq.fleet import spawner_registry
+from coordq.fleet.agents import ping
+from coordq.fleet.agents.directory import ALL_STATES, AgentQuery, Directory
+from coordq.fleet.agents.ping import AgentPing, PingRound
+from coordq.fleet.election import get_leader
+from coordq.fleet.leader_events import add_leader_events
+from coordq.fleet.leader_reports import get_leader_reports
+from coordq.fleet.membership import member_list
+from coordq.fleet.membership import status as membership_status
 from coordq.fleet.membership.status import FleetStatus
+from coordq.fleet.store_binding import get_binding, still_leads, unbind
+from coordq.json_fields import read_json
+from coordq.names import check_name
+from coordq.number_validation import is_number, is_whole
+from coordq.phi_accrual import SUSPECT_BEATS
+from coordq.stored_data import READ_ERRORS, log_unreadable
+from coordq.wording import join_names
+from coordq.work.heartbeat import release_worker_claims
+
+EXPECTED_MAX = 1_000_000
+TIMEOUT_MAX_S: Final = 60.0
 
 
 class AsyncFleetAPI(AsyncAPIBase):
@@ -23,7 +53,15 @@ class AsyncFleetAPI(AsyncAPIBase):
 
         Without a leader this client judges their health, by the same rules.
         """
-        return await self._run(fleet.status())
+        view = await self._engine.run(membership_status.get_members())
+        leadership = await self._engine.run(get_leader())
+        reports = await self._engine.run(get_leader_reports("fleet", "rates"))
+        groups = await self._engine.run(spawner_registry.list_spawners())
+        binding = await self._engine.run(get_binding())
+        found = membership_status.build_status(
+            view, leadership, groups=tuple(groups), reports=reports
+        )
+        return replace(found, consensus=binding.url or None)
 
     async def ping(self, timeout: float = 2.0) -> tuple[AgentPing, ...]:
         """Measures the round trip to each agent, through its worker. Returns them by name.
@@ -31,14 +69,80 @@ class AsyncFleetAPI(AsyncAPIBase):
         timeout: seconds, up to 60. An agent that has not answered by then is called silent. Agents
         outside of workers are not asked; their heartbeats tell of them. Raises InvalidOption.
         """
-        return await self._run(ping.ping_agents(self._namespace, Directory(), timeout))
+        directory = Directory()
+        if not is_number(timeout, 0, TIMEOUT_MAX_S) or timeout == 0:
+            raise InvalidOption(
+                f"timeout={timeout!r}: give seconds up to {TIMEOUT_MAX_S:g}.", option="timeout"
+            )
+        await update_directory(self._engine, directory, afresh=True)
+        views = sorted(directory.find(AgentQuery(states=ALL_STATES)), key=lambda view: view.name)
+        root, ping_id, pings = keys.root(self._namespace, 0), secrets.token_hex(8), PingRound()
+        for worker in sorted({name for view in views for name in view.workers}):
+            pings.add_worker(worker, monotonic())
+            inbox = keys.inbox(root, worker)
+            await self._engine.execute(0, "RPUSH", inbox, ping.ping_command(ping_id))
+            await self._engine.execute(0, "EXPIRE", inbox, ping.PING_TTL_S)
+        deadline, answers = monotonic() + timeout, keys.inbox(root, ping.answers(ping_id))
+        while not pings.complete and (left_s := deadline - monotonic()) > 0:
+            block_s = max(0.01, left_s)
+            reply: Any = await self._engine.execute(
+                0, "BLPOP", answers, f"{block_s:.3f}", timeout_s=block_s
+            )
+            if reply is not None:
+                try:
+                    pings.add_reply(read_json(reply[1]), monotonic())
+                except READ_ERRORS as error:
+                    log_unreadable("a reply to ping", ping_id, error)
+        return pings.result(views)
 
     async def forget(self, worker: str, *, by: str = "an operator") -> int:
         """Removes a worker that will not come back. Returns how many claims it gave back.
 
         Raises WorkerNotFound, and Refused for a worker that still sends heartbeats.
         """
-        return await self._run(fleet.forget_worker(self._shards, worker, by=by))
+        check_name("worker", worker)
+        view = await self._engine.run(membership_status.get_members())
+        member = view.member_list.members.get(worker)
+        worker_info = view.worker_infos.get(worker)
+        if member is None and worker_info is None and worker not in view.beats:
+            names = join_names(sorted({*view.member_list.members, *view.beats})) or "none"
+            raise WorkerNotFound(
+                f"No worker {worker!r} is in the fleet; there are: {names}.", worker=worker
+            )
+        known = member or member_list.new_member(
+            worker, worker_info or member_list.WorkerInfo(), now_ms=view.now_ms, last_beat_ms=0
+        )
+        silence_ms = int(SUSPECT_BEATS[0] * known.beat_ms)
+        for shard in range(self._shards):
+            verdict = await self._engine.run(member_list.forget_worker(shard, worker, silence_ms))
+            if verdict == "alive":
+                raise Refused(
+                    f"Worker {worker!r} sent a heartbeat within {format_duration(silence_ms)}. "
+                    f"To end it, use `coordq workers stop {worker}`.",
+                    worker=worker,
+                )
+        given_back = await self._release_claims(worker)
+        claims = "1 claim" if given_back == 1 else f"{given_back} claims"
+        await self._engine.run(
+            add_leader_events(
+                0,
+                None,
+                [("worker-forgotten", worker, f"by {by}, who declared it dead; {claims} released")],
+            )
+        )
+        return given_back
+
+    async def _release_claims(self, worker: str) -> int:
+        given_back = 0
+        for shard in range(self._shards):
+            cursor: int | None = 0
+            while cursor is not None:
+                released = await self._engine.run(
+                    release_worker_claims(shard, worker, cursor=cursor)
+                )
+                given_back += released.count
+                cursor = released.cursor or None
+        return given_back
 
     async def set_expected_size(self, size: int | None) -> None:
         """Sets how many workers the fleet has. None: count them.
@@ -47,7 +151,13 @@ class AsyncFleetAPI(AsyncAPIBase):
         workers were forgotten. Raises InvalidOption; with a consensus store NoMajority and
         WrongConsensusStore, without one NotReplicated.
         """
-        await self._run(fleet.set_expected_size(self._store, size))
+        if size is not None and not is_whole(size, 1, EXPECTED_MAX):
+            raise InvalidOption(
+                f"amount={size!r}: give a whole number from 1 to {EXPECTED_MAX:,}, or None to "
+                "count.",
+                option="amount",
+            )
+        await fleet_settings.set_expected_size(self._engine, self._store, size or 0)
 
     async def use_lease_mode(self) -> bool:
         """Lets Redis elect the leaders again, in place of a consensus store.
@@ -56,7 +166,14 @@ class AsyncFleetAPI(AsyncAPIBase):
         whether the fleet used a store. Raises Refused while a supervisor leads through it, and
         NotReplicated. Safe to repeat.
         """
-        return await self._run(fleet.use_lease_mode(self._shards))
+        leadership = await self._engine.run(get_leader())
+        if leadership.leader and (await self._engine.run(get_binding())).store_id:
+            raise still_leads(leadership.leader.name)
+        changed = False
+        # Shard 0 comes last: it would elect leaders that a shard which is still bound deposes.
+        for shard in reversed(range(self._shards)):
+            changed |= await fleet_settings.write_in_lease_mode(self._engine, unbind(shard))
+        return changed
 
     async def set_read_only(self, on: bool, reason: str = "", *, by: str = "operator") -> bool:  # noqa: FBT001 - there is nothing else to say
         """Stops all new work, or allows it again. Returns whether that changed anything.
@@ -64,4 +181,26 @@ class AsyncFleetAPI(AsyncAPIBase):
         On lasts until it is switched off: no leader ends it. Off also keeps a leader from making
         the fleet read-only by itself until the fleet has been complete once.
         """
-        return await self._run(fleet.set_read_only(self._shards, on=on, reason=reason, by=by))
+        if not isinstance(on, bool):
+            raise InvalidOption(f"on={on!r}: say True or False.", option="on")
+        for option, text in (("reason", reason), ("by", by)):
+            if not isinstance(text, str):
+                raise InvalidOption(f"{option}={text!r} is not text.", option=option)
+        # first the leader has to know that it must not do otherwise
+        await self._engine.run(member_list.set_fleet_policy("writable", 0 if on else 1))
+        changed = False
+        for shard in range(self._shards):
+            done = await self._engine.run(
+                fleet_read_only.set_read_only(shard, by=by, reason=reason)
+                if on
+                else fleet_read_only.end_read_only(shard)
+            )
+            changed = changed or done
+        if changed:
+            why = f": {reason}" if reason else ""
+            await self._engine.run(
+                add_leader_events(
+                    0, None, [("read-only" if on else "writable", "fleet", f"by {by}{why}")]
+                )
+            )
+        return changed

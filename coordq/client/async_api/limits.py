@@ -1,5 +1,7 @@
 """`client.limits`: how often tasks start, how many run at once, and how much they use."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
@@ -7,9 +9,14 @@ from datetime import timedelta
 from typing import Any
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations import limits
-from coordq.work.limits.limit import make_limit
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
+from coordq.errors import InvalidLimit, LimitNotFound
+from coordq.number_validation import is_number
+from coordq.work.limits import store
+from coordq.work.limits.limit import PERIOD_MAX_S, encode_limit_name, make_limit
 from coordq.work.limits.store import LimitView
+from coordq.work.shards.placement import LIMITS_SHARD
 
 
 class AsyncLimitsAPI(AsyncAPIBase):
@@ -33,19 +40,44 @@ class AsyncLimitsAPI(AsyncAPIBase):
 
         Raises InvalidLimit, InvalidName, RedisUnreachable.
         """
-        return await self._run(limits.set_limit(self._shards, make_limit(name, **options)))
+        made = make_limit(name, **options)
+        for shard in range(self._shards):
+            await self._engine.run(store.set_limit(shard, made, shards=self._shards))
+        await self._wake(made.name)
+        return await self.get(made.name)
+
+    async def _wake(self, name: str) -> None:
+        for shard in range(self._shards):
+            cursor = await self._engine.run(store.release_waiting(shard, name))
+            while cursor != "0":
+                cursor = await self._engine.run(store.release_waiting(shard, name, cursor))
 
     async def get(self, name: str, /) -> LimitView:
         """Returns a limit, or one key of it, as it is now. Raises LimitNotFound."""
-        return await self._run(limits.get(self._shards, name))
+        view: LimitView
+        (view,) = await list_limits(self._engine, encode_limit_name(name))
+        if view.limit is None and view.paused_ms == 0 and not view.waiting:
+            raise await self._unknown(name)
+        return view
+
+    async def _unknown(self, name: str) -> LimitNotFound:
+        views = await list_limits(self._engine)
+        names = ", ".join(view.slot for view in views if view.is_exact) or "none yet"
+        return LimitNotFound(f"There is no limit {name!r}; there are: {names[:500]}.", name=name)
 
     async def list(self) -> builtins.list[LimitView]:
         """Returns up to 1,000 limits that are set, paused or waited for, by name."""
-        return await self._run(limits.list_limits(self._shards))
+        return await list_limits(self._engine)
 
     async def delete(self, name: str, /) -> None:
         """Deletes a limit. Tasks that waited for it start. Raises LimitNotFound."""
-        await self._run(limits.delete_limit(self._shards, name))
+        slot = encode_limit_name(name)
+        known = False
+        for shard in range(self._shards):
+            known = await self._engine.run(store.delete_limit(shard, slot)) or known
+        await self._wake(slot)
+        if not known:
+            raise await self._unknown(name)
 
     async def pause(self, name: str, /, duration: float | timedelta | None = None) -> None:
         """Starts no task that counts against a limit, for seconds or until `resume`.
@@ -53,8 +85,37 @@ class AsyncLimitsAPI(AsyncAPIBase):
         The limit need not exist. Running tasks go on. A longer pause is not shortened.
         Raises InvalidLimit.
         """
-        await self._run(limits.pause(self._shards, name, duration))
+        slot, ms = encode_limit_name(name), _ms(duration)
+        for shard in range(self._shards):
+            await self._engine.run(store.pause_limit(shard, slot, ms))
 
     async def resume(self, name: str, /) -> None:
         """Ends a pause."""
-        await self._run(limits.resume(self._shards, name))
+        slot = encode_limit_name(name)
+        for shard in range(self._shards):
+            await self._engine.run(store.pause_limit(shard, slot, 0))
+        await self._wake(slot)
+
+
+def _ms(seconds: Any) -> int | None:
+    if seconds is None:
+        return None
+    length = seconds.total_seconds() if isinstance(seconds, timedelta) else seconds
+    if not is_number(length, 0, PERIOD_MAX_S) or length == 0:
+        raise InvalidLimit(
+            f"A limit cannot be paused for {seconds!r}: give seconds or a timedelta, up to a year; "
+            "without any it is paused until it is resumed.",
+            field="seconds",
+        )
+    return max(1, round(length * 1000))
+
+
+async def list_limits(engine: AsyncEngine, *slots: str) -> list[LimitView]:
+    """Reads these limits, or all that are set, paused or waited for."""
+    parts = await engine.run(store.get_limits(LIMITS_SHARD, *slots))
+    known = {part.slot for part in parts}
+    for shard in range(1, engine.shards):
+        parts += await engine.run(store.get_limits(shard, *slots))
+    for some in chunks(sorted({part.slot for part in parts} - known)):
+        parts[:0] = await engine.run(store.get_limits(LIMITS_SHARD, *map(encode_limit_name, some)))
+    return store.merge_limits(parts)

@@ -1,12 +1,16 @@
 """`client.queues`: list, pause, limit and purge queues."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations import queues
-from coordq.work.queue import Queue
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import QueueNotFound
+from coordq.work import queue as queues
+from coordq.work.queue import NamespaceStats, Queue
 
 
 class AsyncQueuesAPI(AsyncAPIBase):
@@ -14,19 +18,36 @@ class AsyncQueuesAPI(AsyncAPIBase):
 
     async def list(self) -> builtins.list[Queue]:
         """Returns all queues, by name."""
-        return [*(await self._run(queues.read_stats(self._shards))).queues]
+        return [*(await read_stats(self._engine)).queues]
 
     async def get(self, name: str) -> Queue:
         """Returns one queue: its settings and counters. Raises QueueNotFound."""
-        return await self._run(queues.get_queue(self._shards, name))
+        stats = await read_stats(self._engine)
+        for queue in stats.queues:
+            if queue.name == name:
+                return queue
+        for shard in range(self._shards):  # it may have been skipped: then this raises the reason
+            await self._engine.run(queues.get_namespace_stats(shard))
+        names = ", ".join(queue.name for queue in stats.queues) or "none yet"
+        raise QueueNotFound(f"There is no queue {name!r}; there are: {names}.", queue=name)
 
     async def pause(self, name: str) -> Queue:
         """Starts no more tasks of a queue until it is resumed. Running tasks go on."""
-        return await self._run(queues.set_queue_options(self._shards, name, paused=True))
+        return await self._set_queue_options(name, paused=True)
+
+    async def _set_queue_options(self, name: str, **options: int | bool | None) -> Queue:
+        """Changes the options of a queue on every shard. Raises InvalidOption, InvalidName."""
+        parts: list[Queue] = []
+        for shard in range(self._shards):
+            part = await self._engine.run(
+                queues.set_queue_options(shard, name, shards=self._shards, **options)
+            )
+            parts.append(part)
+        return queues.merge_queues(parts)
 
     async def resume(self, name: str) -> Queue:
         """Ends a pause."""
-        return await self._run(queues.set_queue_options(self._shards, name, paused=False))
+        return await self._set_queue_options(name, paused=False)
 
     async def set(
         self,
@@ -48,18 +69,31 @@ class AsyncQueuesAPI(AsyncAPIBase):
 
         Raises InvalidOption, InvalidName.
         """
-        return await self._run(
-            queues.set_queue_options(
-                self._shards,
-                name,
-                max_backlog=max_backlog,
-                resume_at=resume_at,
-                max_bytes=max_bytes,
-                strict_priority=strict_priority,
-                fair=fair,
-            )
+        return await self._set_queue_options(
+            name,
+            max_backlog=max_backlog,
+            resume_at=resume_at,
+            max_bytes=max_bytes,
+            strict_priority=strict_priority,
+            fair=fair,
         )
 
     async def purge(self, name: str) -> int:
         """Cancels all ready and scheduled tasks of a queue. Returns their number."""
-        return await self._run(queues.purge_queue(self._shards, name))
+        await self.get(name)
+        total = 0
+        for shard in range(self._shards):
+            more = True
+            while more:
+                cancelled, more = await self._engine.run(queues.purge_queue(shard, name))
+                total += cancelled
+        return total
+
+
+async def read_stats(engine: AsyncEngine) -> NamespaceStats:
+    """Reads queues, counters and live workers, summed over all shards."""
+    parts = []
+    for shard in range(engine.shards):
+        part = await engine.run(queues.get_namespace_stats(shard, skip_unreadable=True))
+        parts.append(part)
+    return queues.merge_stats(parts)

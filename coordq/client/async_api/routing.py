@@ -1,14 +1,17 @@
 """`client.routing`: find the agents that a text concerns, or that should do some work."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.async_api.concurrency import run_in_thread
 from coordq.client.async_api.load_balancer import AsyncLoadBalancer
 from coordq.client.operations import agent_selection, agents
+from coordq.client.operations.agent_directory import update_directory
+from coordq.client.pairs.async_concurrency import run_in_thread
 from coordq.client.routing_context import RoutingContext
 from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.agents.directory import Directory
@@ -31,7 +34,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
 
     def __init__(self, engine: AsyncEngine, directory: Directory) -> None:
         super().__init__(engine)
-        self.context = RoutingContext(directory)
+        self.context = RoutingContext(engine, directory)
 
     async def configure(self, **options: Any) -> None:
         """Changes how texts are routed, and clears the cache. What is left out has the default.
@@ -104,9 +107,9 @@ class AsyncRoutingAPI(AsyncAPIBase):
         )
         balancer = make_balancer(kind, **options)
         pool = agent_selection.CandidatePool(
-            self.context.directory, self.context.breakers, balancer, query
+            self._engine, self.context.directory, self.context.breakers, balancer, query
         )
-        return AsyncLoadBalancer(balancer, lambda: self._run(pool.pick()))
+        return AsyncLoadBalancer(balancer, pool.pick)
 
     async def _refresh(self) -> None:
         """Updates the index when it is older than a second."""
@@ -114,7 +117,7 @@ class AsyncRoutingAPI(AsyncAPIBase):
         if not router.should_refresh():
             return
         try:
-            await self._run(agents.update_directory(router.directory))
+            await update_directory(self._engine, router.directory)
             await run_in_thread(router.refresh)
         except BaseException:
             router.registry_unavailable()

@@ -1,24 +1,38 @@
 """`client.schedules`: enqueue tasks at regular times."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
 import logging
 from collections.abc import Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
 
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.tasks import AsyncTaskHandle, AsyncTasksAPI
 from coordq.client.operations import schedules
+from coordq.client.operations.schedule_changes import change_call
+from coordq.client.operations.schedules import get, read_existing, with_warnings
+from coordq.client.operations.shared_backlog import find_room
 from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import QueueFull
+from coordq.names import check_name
+from coordq.number_validation import whole
+from coordq.work.enqueue import EnqueueResult
+from coordq.work.schedules import occurrences, store
 from coordq.work.schedules.declared import build_schedule
 from coordq.work.schedules.store import ScheduleView
+from coordq.work.shards.backlog import full_error
+from coordq.work.shards.placement import shard_of_schedule
 
 if TYPE_CHECKING:
     from coordq.work.handlers.task_function import TaskFunction
 
 _log = logging.getLogger("coordq.schedules")
+SHOWN_MAX: Final = 10_000
 
 
 class AsyncSchedulesAPI(AsyncAPIBase):
@@ -58,41 +72,86 @@ class AsyncSchedulesAPI(AsyncAPIBase):
         Raises InvalidSchedule and other InvalidInput, Conflict, RedisFull, RedisUnreachable.
         """
         schedule = build_schedule(name, task, args, options)
-        view = await self._run(
-            schedules.add(self._shards, schedule, paused=paused, may_replace=replace)
-        )
+        view = await schedules.add(self._engine, schedule, paused=paused, may_replace=replace)
         if view.warning:
             _log.warning("schedule %s: %s", name, view.warning)
         return view
 
     async def list(self) -> builtins.list[ScheduleView]:
         """Returns all schedules, by name."""
-        return await self._run(schedules.list_schedules(self._shards))
+        return await schedules.list_schedules(self._engine)
 
     async def get(self, name: str) -> ScheduleView:
         """Returns a schedule and its last runs. Raises ScheduleNotFound, UnrecognizedData."""
-        return await self._run(schedules.get(self._shards, name))
+        return await schedules.get(self._engine, name)
 
     async def pause(self, name: str) -> ScheduleView:
         """Enqueues nothing until the schedule is resumed. Raises ScheduleNotFound."""
-        return await self._run(schedules.pause(self._shards, name, paused=True))
+        return await self._pause(name, paused=True)
+
+    async def _pause(self, name: str, *, paused: bool) -> ScheduleView:
+        """Pauses or resumes a schedule. Runs during a pause do not count as missed.
+
+        Raises ScheduleNotFound.
+        """
+        shard = shard_of_schedule(check_name("schedule", name), self._shards)
+        while True:
+            seen, view = await read_existing(self._engine, name)
+            if view.paused == paused:
+                return (await with_warnings(self._engine, seen))[0]
+            done = await self._engine.run(
+                change_call(shard, view.schedule, view, now_ms=seen.now_ms, paused=paused)
+            )
+            if done is not None:
+                return await get(self._engine, name)
 
     async def resume(self, name: str) -> ScheduleView:
         """Resumes a schedule. Runs that were due before the pause stay due; later ones do not."""
-        return await self._run(schedules.pause(self._shards, name, paused=False))
+        return await self._pause(name, paused=False)
 
     async def trigger(self, name: str) -> AsyncTaskHandle[Any]:
         """Enqueues the task now, also of a paused schedule.
 
         Raises ScheduleNotFound, QueueFull, ReadOnly.
         """
-        enqueued = await self._run(schedules.trigger(self._namespace, self._shards, name))
+        enqueued = await self._trigger(name)
         return AsyncTaskHandle(self._tasks, enqueued)
+
+    async def _trigger(self, name: str) -> EnqueueResult:
+        """Enqueues the task of a schedule now, also of a paused one.
+
+        Raises ScheduleNotFound, QueueFull, ReadOnly.
+        """
+        shard = shard_of_schedule(check_name("schedule", name), self._shards)
+        while True:
+            _, view = await read_existing(self._engine, name)
+            try:
+                done = await self._engine.run(store.run_schedule(view, shard=shard))
+            except QueueFull as error:
+                if self._shards == 1:
+                    raise
+                request = view.schedule.task_request(0, shard=shard)
+                if full := await find_room(self._engine, [request]):
+                    raise full_error(full, request.template.spec.queue) from error
+                continue
+            if done.outcome == "fired":
+                return EnqueueResult(done.detail)
 
     async def delete(self, name: str) -> None:
         """Deletes a schedule. Tasks that it has enqueued stay. Raises ScheduleNotFound."""
-        await self._run(schedules.delete_schedule(self._shards, name))
+        await schedules.delete_schedule(self._engine, name)
 
     async def next_runs(self, name: str, limit: int = 5) -> builtins.list[datetime]:
         """Returns the next runs in the schedule's time zone; for a paused one, as if resumed."""
-        return await self._run(schedules.next_runs(self._shards, name, limit))
+        whole("n", limit)
+        seen, view = await read_existing(self._engine, name)
+        return _upcoming(view, now_ms=seen.now_ms, amount=limit)
+
+
+def _upcoming(view: ScheduleView, *, now_ms: int, amount: int) -> list[datetime]:
+    """Returns the next runs of a schedule, in its time zone."""
+    due = view.due_ms(now_ms)[:1]
+    rest = occurrences.occurrences_after(view.schedule, anchor_ms=view.anchor_ms, after_ms=now_ms)
+    wanted = min(amount, SHOWN_MAX)
+    found = [*due, *islice(rest, wanted)][:wanted]
+    return [view.schedule.occurrence_time(slot) for slot in found]

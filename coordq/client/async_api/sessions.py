@@ -1,23 +1,52 @@
 """`client.sessions`: conversations between agents, turn by turn."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from random import randrange
-from typing import Any
+from typing import Any, Final, TypeVar
 
+from coordq.blocking_waits import waiting
+from coordq.bus import body as bodies
 from coordq.bus import session as session_calls
+from coordq.bus.channel import mailbox
+from coordq.bus.consumer_group import ConsumerGroup
+from coordq.bus.message import encode_message
+from coordq.bus.question_cycle import turn_resource
+from coordq.bus.reply import Reply, read_reply, reply_address
 from coordq.bus.session import SentTurn
 from coordq.bus.session_view import SessionView, Turn
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations import sessions
-from coordq.client.operations.sessions import OnPart, Participants, SessionSpeaker
+from coordq.client.cycle_detector import CycleDetector
+from coordq.client.operations import publish, sessions
+from coordq.client.operations.bus import add_group, publish_messages
+from coordq.client.operations.sessions import (
+    Participants,
+    SessionSpeaker,
+    parse_participants,
+    speaker_name,
+)
+from coordq.client.request_reply import ReplyCollector
+from coordq.clock import monotonic
+from coordq.engine import bus_keys, keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.ids import new_id
+from coordq.engine.call import BLOCK_S, Call
+from coordq.errors import Conflict, InvalidMessage, InvalidOption, SessionFull, WaitTimeout
+from coordq.hops import next_hop
+from coordq.ids import new_id, shard_of
 from coordq.names import check_name
 from coordq.number_validation import whole
+
+OnPart = Callable[[Any], None]
+OFFERS: Final = ("offer", "counter")
+NEGOTIATION: Final = (*OFFERS, "accept", "decline")
+T = TypeVar("T")
+CLEANUP_PAGE: Final = 25
 
 
 class AsyncSession(AsyncAPIBase):
@@ -58,9 +87,41 @@ class AsyncSession(AsyncAPIBase):
         SessionNotFound, SessionClosed, NotParticipant, NotYourTurn, SessionFull, Conflict,
         InvalidMessage, PayloadTooLarge.
         """
-        return await self._run(
-            sessions.say(
-                self._speaker, body, kind=kind, to=to, expected_turn=expected_turn, **envelope
+        return await self._say(body, kind=kind, to=to, expected_turn=expected_turn, **envelope)
+
+    async def _say(
+        self,
+        body: Any,
+        *,
+        kind: str = "say",
+        to: Sequence[str] = (),
+        expected_turn: int | None = None,
+        nonce: str = "",
+        reply: bool = False,
+        **envelope: Any,
+    ) -> SentTurn:
+        """Sends the next turn."""
+        speaker_name(self._speaker)
+        if kind in session_calls.SYSTEM:
+            raise InvalidMessage(f"kind={kind!r} is reserved for the session's own notices.")
+        header: dict[str, Any] = {"sender": self.agent, "kind": kind, **envelope}
+        if self._speaker.acting and self._speaker.acting != self.agent:
+            header["causation_id"] = f"stand-in:{self._speaker.acting}"
+        shard = shard_of(self.id)
+        message_id = new_id(shard)
+        if reply:
+            header["reply_to"] = reply_address(shard, message_id)
+        to = [check_name("agent", name) for name in to]
+        made = encode_message(f"~{self.id}", body, id=message_id, **header)
+        expected = -1 if expected_turn is None else whole("expected_turn", expected_turn)
+        return await self._engine.run(
+            session_calls.append_turn(
+                self.id,
+                self.agent,
+                made,
+                nonce=nonce or self._speaker.nonce(kind, to, body),
+                to=to,
+                expected_turn=expected,
             )
         )
 
@@ -75,9 +136,38 @@ class AsyncSession(AsyncAPIBase):
         AnswerRestarted as `client.bus.ask_stream` with `on_part`, and the errors of `say`.
         """
         limit_s = sessions.positive_seconds("timeout", timeout)
-        return await self._run(
-            sessions.ask(self._namespace, self._speaker, to, body, limit_s=limit_s, on_part=on_part)
-        )
+        detector = CycleDetector(self._engine, "ask")
+        hop = next_hop(self._speaker.handles, to) if self._speaker.handles else {}
+        sent = await self._say(body, kind="ask", to=[to], reply=True, **hop)
+        collector = ReplyCollector(sent.id, to, limit_s, parts=on_part is not None)
+        shard = shard_of(self.id)
+        key = bus_keys.replies(keys.root(self._namespace, shard), sent.id)
+        deadline, after, read = monotonic() + limit_s, "0", sent.turn
+        with waiting():
+            while True:
+                for turn in await self.transcript(after=read):
+                    read = turn.number
+                    is_reply = turn.kind == "reply" and turn.speaker == to
+                    if is_reply and turn.message.correlation_id == sent.id:
+                        # parts of it may not have been read yet
+                        entries = await self._engine.execute(shard, "XREAD", "STREAMS", key, after)
+                        _take_parts(collector, entries, on_part)
+                        return turn.body
+                block = detector.block_s(min(BLOCK_S, deadline - monotonic()))
+                if block <= 0:
+                    raise WaitTimeout(
+                        f"{to!r} did not answer turn {sent.turn} of session {self.id} "
+                        f"within {limit_s:g} s.",
+                        id=sent.id,
+                    )
+                words = ("XREAD", "BLOCK", max(1, int(block * 1000)), "STREAMS", key, after)
+                entries = await self._engine.execute(shard, *words, timeout_s=block)
+                if (last := _take_parts(collector, entries, on_part)) is not None:
+                    return last.body
+                if entries:
+                    after = entries[0][1][-1][0].decode()
+                else:
+                    await detector.check((turn_resource(self.id, to), mailbox(to)))
 
     async def reply(self, turn: Turn, body: Any, /) -> SentTurn:
         """Answers a question of this session. Raises InvalidMessage if another agent was asked."""
@@ -91,15 +181,50 @@ class AsyncSession(AsyncAPIBase):
 
     async def counter_offer(self, offer: int, terms: Any, /) -> SentTurn:
         """Answers an offer with another one. Raises Conflict if a later one exists."""
-        return await self._run(sessions.decide_offer(self._speaker, "counter", offer, terms))
+        return await self._decide_offer("counter", offer, terms)
+
+    async def _decide_offer(self, kind: str, offer: int, body: Any) -> SentTurn:
+        """Counters, accepts or declines an offer if it is still the last one.
+
+        Raises Conflict, InvalidOption.
+        """
+        whole("offer", offer, 1)
+        nonce = self._speaker.nonce(kind, (), (offer, body))
+        if self._speaker.key:
+            # No session has so many turns: this only finds the decision of an earlier run.
+            with suppress(Conflict):
+                return await self._say(body, kind=kind, expected_turn=2**31, nonce=nonce)
+        while True:
+            view, turns = await self._engine.run(
+                session_calls.get_session(self.id, after=offer - 1, limit=session_calls.PAGE)
+            )
+            last = turns[-1].number if turns else view.last_turn
+            _check_offer(self._speaker, offer, turns)
+            if last < view.last_turn:
+                raise Conflict(
+                    f"More than {session_calls.PAGE} turns came after offer {offer}: make a new "
+                    "one.",
+                    id=self.id,
+                )
+            try:
+                sent = await self._say(
+                    body,
+                    kind=kind,
+                    expected_turn=view.last_turn,
+                    nonce=nonce,
+                    correlation_id=turns[0].message.id,
+                )
+            except Conflict:
+                continue  # another turn came first: check again
+            return sent
 
     async def accept(self, offer: int, /, note: Any = None) -> SentTurn:
         """Accepts an offer. Only one of several decisions counts; the others get Conflict."""
-        return await self._run(sessions.decide_offer(self._speaker, "accept", offer, note))
+        return await self._decide_offer("accept", offer, note)
 
     async def decline(self, offer: int, /, reason: Any = None) -> SentTurn:
         """Declines an offer. Raises Conflict if a later one exists."""
-        return await self._run(sessions.decide_offer(self._speaker, "decline", offer, reason))
+        return await self._decide_offer("decline", offer, reason)
 
     # -- take part -----------------------------------------------------------------------------
 
@@ -111,14 +236,34 @@ class AsyncSession(AsyncAPIBase):
         Raises SessionNotFound, SessionClosed, SessionFull, InvalidName, and InvalidOption when
         this object has no agent.
         """
-        return await self._run(sessions.join(self._shards, self._speaker, role, history=history))
+        speaker_name(self._speaker)
+        if role:
+            check_name("role", role)
+        await self.get()  # raises SessionNotFound before a mailbox is created
+        await add_group(self._engine, ConsumerGroup(mailbox(self.agent)), only_new=True)
+        call = session_calls.update_participants(
+            self.id, "j", self.agent, role=role, history=history
+        )
+        return await _open_or_join(self._engine, call)
 
     async def invite(self, name: str, /, *, role: str = "") -> int:
         """Invites an agent with a message of kind `invite`. Returns the number of the last turn.
 
         Raises AgentNotFound, SessionNotFound, SessionClosed, SessionFull.
         """
-        return await self._run(sessions.invite(self._shards, self._speaker, name, role))
+        check_name("agent", name)
+        if role:
+            check_name("role", role)
+        turn = await self._engine.run(
+            session_calls.update_participants(self.id, "i", name, role=role)
+        )
+        view = await self.get()
+        body = {"session": self.id, "about": view.about, "role": role, "by": self.agent}
+        letter = publish.new_message(
+            self._shards, mailbox(name), body, {"kind": "invite", "sender": self.agent}
+        )
+        await publish_messages(self._engine, [letter], publish.OverflowPolicy("refuse"))
+        return turn
 
     async def leave(self) -> int:
         """Leaves the session. Returns the number of the last turn.
@@ -126,7 +271,9 @@ class AsyncSession(AsyncAPIBase):
         The session closes with its last participant. Raises SessionNotFound, NotParticipant,
         InvalidOption.
         """
-        return await self._run(sessions.leave(self._speaker))
+        return await self._engine.run(
+            session_calls.update_participants(self.id, "l", speaker_name(self._speaker))
+        )
 
     async def close(self, reason: str = "closed") -> None:
         """Closes the session for all. Its turns are still delivered, and kept for a while."""
@@ -141,7 +288,19 @@ class AsyncSession(AsyncAPIBase):
 
     async def transcript(self, *, after: int = 0, limit: int | None = None) -> list[Turn]:
         """Returns the turns after number `after`, in order. Raises SessionNotFound."""
-        return await self._run(sessions.transcript(self.id, after, limit))
+        found: list[Turn] = []
+        while limit is None or len(found) < limit:
+            want = (
+                session_calls.PAGE if limit is None else min(session_calls.PAGE, limit - len(found))
+            )
+            view, page = await self._engine.run(
+                session_calls.get_session(self.id, after=after, limit=want)
+            )
+            found += page
+            if len(page) < want or page[-1].number >= view.last_turn:
+                break
+            after = page[-1].number
+        return found
 
     def follow(self, *, after: int = 0) -> AsyncIterator[Turn]:
         """Yields the turns after number `after`, and waits for new ones until it is closed.
@@ -154,10 +313,25 @@ class AsyncSession(AsyncAPIBase):
     async def _follow(self, after: int) -> AsyncIterator[Turn]:
         more = True
         while more:
-            turns, more = await self._run(sessions.next_turns(self._namespace, self.id, after))
+            turns, more = await self._next_turns(after)
             for turn in turns:
                 after = turn.number
                 yield turn
+
+    async def _next_turns(self, after: int) -> tuple[list[Turn], bool]:
+        """Waits for the turns after a number. Returns them, and whether more may come."""
+        shard = shard_of(self.id)
+        key = bus_keys.stream(keys.root(self._namespace, shard), f"n~{self.id}")
+        while True:
+            view, turns = await self._engine.run(
+                session_calls.get_session(self.id, after=after, limit=session_calls.PAGE)
+            )
+            ended = view.state != "open"
+            if turns or ended:
+                return turns, bool(turns) and (not ended or turns[-1].number < view.last_turn)
+            words = ("XREAD", "BLOCK", int(BLOCK_S * 1000), "STREAMS", key, f"{view.last_turn}-0")
+            with waiting():
+                await self._engine.execute(shard, *words, timeout_s=BLOCK_S)
 
     def __repr__(self) -> str:
         return f"AsyncSession({self.id!r}, agent={self.agent!r})"
@@ -207,8 +381,15 @@ class AsyncSessionsAPI(AsyncAPIBase):
         )
         session_id = new_id(randrange(self._shards)) if id is None else sessions.check_session(id)
         speaker = SessionSpeaker(session_id, check_name("agent", agent) if agent else "")
-        await self._run(
-            sessions.open_session(self._shards, speaker, about, how=rules, people=participants)
+        listed = parse_participants(participants)
+        if speaker.name and speaker.name not in dict(listed):
+            listed.insert(0, (speaker.name, ""))
+        text = bodies.dump(about)
+        if speaker.name:
+            await add_group(self._engine, ConsumerGroup(mailbox(speaker.name)), only_new=True)
+        await _open_or_join(
+            self._engine,
+            session_calls.open_session(speaker.session_id, speaker.name, text, rules, listed),
         )
         return AsyncSession(self._engine, speaker)
 
@@ -226,4 +407,63 @@ class AsyncSessionsAPI(AsyncAPIBase):
 
         agent: only open sessions in which this agent takes part.
         """
-        return await self._run(sessions.list_sessions(self._shards, agent, limit))
+        whole("limit", limit)
+        if agent:
+            check_name("agent", agent)
+        found: list[SessionView] = []
+        for shard in range(self._shards):
+            offset = 0
+            while offset < limit:
+                want = min(session_calls.PAGE, limit - offset)
+                page = await self._engine.run(
+                    session_calls.list_sessions(shard, agent, offset=offset, limit=want)
+                )
+                found += [view for view in page if not agent or view.state == "open"]
+                offset += len(page)
+                if len(page) < session_calls.PAGE:
+                    break
+        found.sort(key=lambda view: (-view.updated_ms, view.id))
+        return found[:limit]
+
+
+def _take_parts(collector: ReplyCollector, entries: Any, on_part: OnPart | None) -> Reply | None:
+    """Passes on the parts of an answer. Returns the last one if it has come."""
+    for _, fields in entries[0][1] if entries else []:
+        for part in collector.take(read_reply(fields)):
+            if part.kind == "last":
+                return part
+            if on_part is not None:
+                on_part(part.body)
+    return None
+
+
+def _check_offer(speaker: SessionSpeaker, offer: int, turns: Sequence[Turn]) -> None:
+    if not turns or turns[0].number != offer or turns[0].kind not in OFFERS:
+        raise InvalidOption(
+            f"Turn {offer} of session {speaker.session_id} is not an offer.", option="offer"
+        )
+    if turns[0].speaker == speaker.name:
+        raise InvalidOption("An agent cannot decide about its own offer.", option="offer")
+    for later in turns[1:]:
+        if later.kind in NEGOTIATION:
+            raise Conflict(
+                f"Offer {offer} is no longer open: turn {later.number} is {later.speaker!r}'s "
+                f"{later.kind}.",
+                id=speaker.session_id,
+                turn=later.number,
+            )
+
+
+async def _open_or_join(engine: AsyncEngine, call: Call[T]) -> T:
+    """Opens or joins a session. If an agent has too many, closes those whose time is over."""
+    more = True
+    while True:
+        try:
+            result = await engine.run(call)
+        except SessionFull as error:
+            if not more or "name" not in error.facts:
+                raise
+        else:
+            return result
+        page = await engine.run(session_calls.cleanup_sessions(call.shard, limit=CLEANUP_PAGE))
+        more = page.more or page.closed > 0

@@ -1,9 +1,12 @@
 """`client.tasks`: enqueue tasks, wait for results, look at tasks and change them."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
@@ -11,25 +14,36 @@ from uuid import uuid4
 
 from coordq.blocking_waits import check_may_wait
 from coordq.client import arguments
+from coordq.client.across_shards import flush_outbox, flush_outboxes
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.async_api.batcher import AsyncBatcher
-from coordq.client.async_api.completion_waiter import AsyncCompletionWaiter
-from coordq.client.async_api.concurrency import per_loop
-from coordq.client.async_api.progress_poller import AsyncProgressPoller
+from coordq.client.async_api.dead_letters import requeue_and_warn
+from coordq.client.async_api.progress_poller import AsyncTaskPoller
 from coordq.client.async_api.state.claimed_task import AsyncClaimedTask
 from coordq.client.completion import TASKS
-from coordq.client.operations import approvals, dead_letters, dependencies, follow, tasks
+from coordq.client.enqueue_batches import EnqueueCalls, batch_calls, split_into_batches
+from coordq.client.operations import approvals, dependencies, flow_lookup, shared_backlog, tasks
+from coordq.client.operations.tasks import wait_for_room
+from coordq.client.pairs.async_batcher import AsyncBatcher
+from coordq.client.pairs.async_completion_waiter import AsyncCompletionWaiter
+from coordq.client.pairs.async_concurrency import per_loop
 from coordq.client.result import result_of
 from coordq.client.rq_views.explain import explain_task_or_job
 from coordq.client.task_builder import Item, TaskBuilder, split_item
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.errors import InvalidOption
+from coordq.engine.call import Call
+from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
+from coordq.ids import new_id, shard_of
 from coordq.number_validation import whole
-from coordq.work import claim, enqueue, queries
-from coordq.work.cancel import Cancellation
+from coordq.work import approvals_and_signals as waits
+from coordq.work import claim, dead_letters, enqueue, queries
+from coordq.work import enqueue as enqueue_calls
+from coordq.work.cancel import Cancellation, cancel_first_page
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
 from coordq.work.flow.builtin_names import VERDICT
+from coordq.work.promote import promote_due
+from coordq.work.queries import get_task
 from coordq.work.task import Task, TaskState
 
 if TYPE_CHECKING:
@@ -39,6 +53,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
+CANCEL_PAGES_MAX: Final = 1000
 
 
 class AsyncTaskHandle(Generic[R]):
@@ -104,9 +119,9 @@ class AsyncTasksAPI(AsyncAPIBase):
         self._verdicts = verdicts
         self._memory = memory
         self._builder = TaskBuilder(engine.shards)
-        self._batcher = per_loop(lambda: AsyncBatcher(engine, tasks.EnqueueCalls()))
+        self._batcher = per_loop(lambda: AsyncBatcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: AsyncCompletionWaiter(engine, TASKS))
-        self._poller = AsyncProgressPoller(engine, follow.TASKS, TASKS)
+        self._poller = AsyncTaskPoller(engine, TASKS)
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -152,20 +167,42 @@ class AsyncTasksAPI(AsyncAPIBase):
     ) -> builtins.list[EnqueueResult]:
         options = dependencies.with_ids(options)
         calls = dependencies.after_many(self._builder, items, options)
-        await self._run(dependencies.check_remote(calls, options[dependencies.OPTION]))
+        await self._check_remote(calls, options[dependencies.OPTION])
         results = await self._engine.run_many(calls)
-        await self._run(dependencies.register_remote(calls, options[dependencies.OPTION]))
+        await self._register_remote(calls, options[dependencies.OPTION])
         return results
+
+    async def _register_remote(self, calls: Sequence[Call[Any]], parents: Sequence[str]) -> None:
+        """Tells other shards of the new tasks now: a parent may expire before a worker does it."""
+        for shard in {call.shard for call in calls}:
+            for other in set(map(shard_of, parents)) - {shard}:
+                with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
+                    await flush_outbox(self._engine, shard, other)
+                    await flush_outbox(self._engine, other, shard)
+
+    async def _check_remote(self, calls: Sequence[Call[Any]], parents: Sequence[str]) -> None:
+        """Raises TaskNotFound for a missing task of another shard, which the calls cannot see."""
+        shards = {call.shard for call in calls}
+        for one in parents:
+            if shards - {shard_of(one)}:
+                await self._engine.run(get_task(one))
 
     async def _enqueue(self, request: TaskRequest) -> EnqueueResult:
         result = await self._batcher.get().add(request)
         if result.no_room:
-            result = await self._run(
-                tasks.enqueue_when_room(self._namespace, self._shards, request)
-            )
+            result = await self._enqueue_when_room(request)
         enqueue.check_duplicate(request, result)
         enqueue.check_replicated([result])
         return result
+
+    async def _enqueue_when_room(self, request: TaskRequest) -> EnqueueResult:
+        """Enqueues a task that found its queue full: waits for room, or raises QueueFull.
+
+        A task with on_full="reject" comes here from a batch, which must not be refused as a whole.
+        """
+        if self._shards > 1 or request.template.on_full != "reject":
+            return await wait_for_room(self._engine, request)
+        return await self._engine.run(enqueue_calls.enqueue(request, on_full="reject"))
 
     async def enqueue_many(
         self, items: Iterable[Item], /, **options: Any
@@ -187,11 +224,9 @@ class AsyncTasksAPI(AsyncAPIBase):
             for at, request in enumerate(requests):
                 if request.template.spec.name == VERDICT:
                     asked[at] = await self._verdicts().check_request(request)
-            batches = tasks.batches(requests, self._shards)
-            replies = await self._engine.run_many(tasks.batch_calls(requests, batches))
-            results = await self._run(
-                tasks.collect_results(self._namespace, self._shards, requests, batches, replies)
-            )
+            batches = split_into_batches(requests, self._shards)
+            replies = await self._engine.run_many(batch_calls(requests, batches))
+            results = await self._collect_results(requests, batches, replies)
         enqueue.check_replicated(results)
         handles: builtins.list[AsyncTaskHandle[Any]] = [
             AsyncTaskHandle(self, one) for one in results
@@ -200,6 +235,31 @@ class AsyncTasksAPI(AsyncAPIBase):
             if one is not None:
                 handles[at] = AsyncVerdictHandle(self, results[at], one)
         return handles
+
+    async def _collect_results(
+        self,
+        requests: Sequence[TaskRequest],
+        batches: Sequence[tuple[str, list[int]]],
+        replies: Sequence[list[EnqueueResult]],
+    ) -> list[EnqueueResult]:
+        """Returns the results in the request of the requests. Tasks that found no room wait for it.
+
+        Raises QueueFull, DuplicateTask.
+        """
+        results: dict[int, EnqueueResult] = {}
+        for (_, places), first_reply in zip(batches, replies, strict=True):
+            reply = first_reply
+            if self._shards > 1:
+                batch = [requests[at] for at in places]
+                reply = await shared_backlog.enqueue_rest(self._engine, batch, reply)
+            for at, result in zip(places, reply, strict=True):
+                done = result
+                if not result.created:
+                    if result.no_room:
+                        done = await wait_for_room(self._engine, requests[at])
+                    enqueue_calls.check_duplicate(requests[at], done)
+                results[at] = done
+        return [results[at] for at in range(len(requests))]
 
     # -- wait ----------------------------------------------------------------------------------
 
@@ -251,15 +311,14 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     async def get(self, task_id: str) -> Task:
         """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
-        return await self._run(tasks.get_task(task_id))
+        return (await self._engine.run(queries.get_task(task_id))).task
 
     async def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
 
         Raises TaskNotFound.
         """
-        kind = self._engine.address.kind
-        return await self._run(explain_task_or_job(self._namespace, self._shards, kind, task_id))
+        return await explain_task_or_job(self._engine, task_id)
 
     async def list(
         self,
@@ -275,13 +334,16 @@ class AsyncTasksAPI(AsyncAPIBase):
         have ended recently.
         """
         wanted = arguments.state(state)
-        return await self._run(
-            tasks.list_tasks(self._shards, state=wanted, queue=queue, name=name, limit=limit)
+        return await tasks.list_tasks(
+            self._engine, state=wanted, queue=queue, name=name, limit=limit
         )
 
     async def logs(self, task_id: str) -> builtins.list[str]:
         """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
-        return await self._run(tasks.read_logs(self._namespace, task_id))
+        shard = shard_of(queries.check_task_id(task_id))
+        key = keys.log(keys.root(self._namespace, shard), task_id)
+        lines: list[bytes] = await self._engine.execute(shard, "LRANGE", key, 0, -1)
+        return [line.decode(errors="replace") for line in lines]
 
     async def progress(self, task_id: str) -> dict[str, Any] | None:
         """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
@@ -311,16 +373,42 @@ class AsyncTasksAPI(AsyncAPIBase):
         Raises TaskNotFound.
         """
         queries.check_task_id(task_id)
-        return await self._run(
-            tasks.cancel(self._namespace, self._shards, task_id, arguments.reason(reason))
-        )
+        reason = arguments.reason(reason)
+        first = await self._engine.run(cancel_first_page(task_id, reason=reason))
+        cancellation, more = first
+        for _ in range(CANCEL_PAGES_MAX if more else 0):
+            page = await self._engine.run(promote_due(shard_of(task_id)))
+            if page.due_in_ms != 0:
+                break
+        if self._shards > 1:
+            with suppress(RedisUnreachable):
+                await flush_outboxes(self._engine, shard_of(task_id))
+        return cancellation
 
     async def retry(self, task_id: str) -> Task:
         """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
 
         A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
         """
-        return await self._run(dead_letters.retry_task(task_id))
+        queries.check_task_id(task_id)
+        (answer,) = await requeue_and_warn(self._engine, [task_id], dead_letters.RETRYABLE)
+        if answer in {"missing", "foreign"}:
+            with suppress(FlowNotFound):
+                flow = await flow_lookup.get_flow_view(self._engine, task_id, steps=False)
+                raise TaskNotFound(
+                    f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
+                    id=task_id,
+                    flow=flow.name,
+                )
+            raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
+        if answer != "ok":
+            raise Conflict(
+                f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be "
+                "retried.",
+                id=task_id,
+                state=answer,
+            )
+        return (await self._engine.run(queries.get_task(task_id))).task
 
     @overload
     async def claim(
@@ -370,20 +458,16 @@ class AsyncTasksAPI(AsyncAPIBase):
         Raises InvalidName, InvalidOption, InvalidTime; with `task_id` Conflict, TaskNotFound.
         """
         if isinstance(task_id, EllipsisType):
-            from coordq.client.claims.claim_next import claim_next, make_claimant
+            from coordq.client.claims.claim_next import claim_next
+            from coordq.client.claims.held_claim import make_claimant
 
             if expected_version is not None:
                 raise InvalidOption("expected_version needs a task_id.", option="expected_version")
             agent = make_claimant(
-                me,
-                role=role,
-                capabilities=capabilities,
-                names=names,
-                queues=queues,
-                lease=lease,
+                me, role=role, capabilities=capabilities, names=names, queues=queues, lease=lease
             )
             wait_s = arguments.timeout("wait", wait)
-            held = await self._run(claim_next(self._namespace, self._shards, agent, wait_s))
+            held = await claim_next(self._engine, agent, wait_s)
             return None if held is None else AsyncClaimedTask(self._engine, held, self._memory)
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
@@ -403,9 +487,9 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Raises InvalidOption, StaleClaim.
         """
-        from coordq.client.claims.held_claim import from_token
+        from coordq.client.claims.claim_next import from_token
 
-        held = await self._run(from_token(self._namespace, self._shards, token))
+        held = await from_token(self._engine, token)
         return AsyncClaimedTask(self._engine, held, self._memory)
 
     # -- approvals and signals -----------------------------------------------------------------
@@ -429,8 +513,8 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval.
         """
-        await self._run(
-            approvals.answer(task_id, step, approved=True, by=by, note=note, value=value, key=key)
+        await approvals.answer(
+            self._engine, task_id, step, approved=True, by=by, note=note, value=value, key=key
         )
 
     async def reject(
@@ -440,7 +524,9 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Arguments and errors are those of `approve`.
         """
-        await self._run(approvals.answer(task_id, step, approved=False, by=by, note=note, key=key))
+        await approvals.answer(
+            self._engine, task_id, step, approved=False, by=by, note=note, key=key
+        )
 
     async def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:
         """Sends a signal to all tasks that wait for it. Returns their number.
@@ -451,7 +537,15 @@ class AsyncTasksAPI(AsyncAPIBase):
 
         Raises Conflict when 1,000 signals of that name are kept already.
         """
-        return await self._run(approvals.signal(self._shards, name, value, ttl=ttl))
+        nonce, woken = new_id(), 0
+        for shard in range(self._shards):
+            more = True
+            while more:
+                reply = await self._engine.run(
+                    waits.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
+                )
+                woken, more = woken + reply.woken, reply.more
+        return woken
 
     async def close(self) -> None:
         """Sends what is pending, and stops waiting for results."""

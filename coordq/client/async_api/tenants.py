@@ -1,11 +1,14 @@
 """`client.tenants`: how those for whom tasks are done share the queues."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations import tenants
+from coordq.errors import TenantNotFound
+from coordq.work import tenants
 from coordq.work.tenants import TenantView
 
 
@@ -14,11 +17,28 @@ class AsyncTenantsAPI(AsyncAPIBase):
 
     async def list(self) -> builtins.list[TenantView]:
         """Returns all tenants that ever had a task or a weight, by name."""
-        return await self._run(tenants.list_tenants(self._shards))
+        parts: list[TenantView] = []
+        for shard in range(self._shards):
+            found: dict[str, TenantView] = {}
+            cursor = "0"
+            while True:
+                page = await self._engine.run(tenants.list_tenants(shard, cursor))
+                found |= {view.name: view for view in page.tenants}
+                cursor = page.cursor
+                if cursor == "0":
+                    break
+            parts += found.values()
+        return tenants.merge_tenants(parts)
 
     async def get(self, name: str) -> TenantView:
         """Returns one tenant. Raises TenantNotFound, InvalidName."""
-        return await self._run(tenants.get(self._shards, name))
+        parts: list[TenantView] = []
+        for shard in range(self._shards):
+            part = await self._engine.run(tenants.get_tenant(shard, name))
+            parts += [part] if part is not None else []
+        if not parts:
+            raise _unknown(name)
+        return tenants.merge_tenants(parts)[0]
 
     async def set_weight(self, name: str, weight: float, *, queue: str = "") -> TenantView:
         """Sets the share of a tenant relative to others: 0.001 to 1000. Default: 1.
@@ -26,11 +46,32 @@ class AsyncTenantsAPI(AsyncAPIBase):
         queue: sets it for this queue only. The tenant need not have had a task yet.
         Raises InvalidLimit, InvalidName.
         """
-        return await self._run(tenants.set_weight(self._shards, name, weight, queue=queue))
+        for shard in range(self._shards):
+            await self._engine.run(tenants.set_tenant_weight(shard, name, weight, queue=queue))
+        return await self.get(name)
 
     async def delete(self, name: str, *, queue: str = "") -> None:
         """Deletes the weights and counters of a tenant. Its tasks stay. Raises TenantNotFound.
 
         queue: deletes only the weight for this queue, where the general one counts again.
         """
-        await self._run(tenants.delete_tenant(self._shards, name, queue=queue))
+        known = False
+        for shard in range(self._shards):
+            known |= await self._engine.run(tenants.delete_tenant(shard, name, queue=queue))
+        if not known and queue:
+            raise TenantNotFound(
+                f"Tenant {name!r} has no weight of its own at queue {queue!r}. "
+                "`coordq tenant list` lists them.",
+                tenant=name,
+                queue=queue,
+            )
+        if not known:
+            raise _unknown(name)
+
+
+def _unknown(name: str) -> TenantNotFound:
+    return TenantNotFound(
+        f"There is no tenant {name!r}: it never had a task or a weight. "
+        "`coordq tenant list` lists them.",
+        tenant=name,
+    )

@@ -1,20 +1,30 @@
 """`client.topology`: which agents may send messages to which."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
 from coordq.client.async_api.base import AsyncAPIBase
+from coordq.client.consensus import fleet_settings
 from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import topology
+from coordq.client.operations.agent_directory import update_directory
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
-from coordq.fleet.agents.directory import Directory
+from coordq.errors import InvalidOption, TopologyNotFound
+from coordq.fleet import own_changes
+from coordq.fleet.agents.directory import AgentQuery, Directory
+from coordq.fleet.topology import store
 from coordq.fleet.topology.access import AccessDecision, AccessView
-from coordq.fleet.topology.diff import TopologyDiff
+from coordq.fleet.topology.diff import TopologyDiff, compare
+from coordq.fleet.topology.factory import make_topology
 from coordq.fleet.topology.store import TopologyVersion
-from coordq.fleet.topology.topology import Topology
+from coordq.fleet.topology.topology import Topology, invalid_topology
+from coordq.fleet.topology.validate import check_topology
+from coordq.number_validation import is_whole
 
 
 class AsyncTopologyAPI(AsyncAPIBase):
@@ -26,7 +36,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         super().__init__(engine)
         self._store = store
         self._directory = directory
-        self._cache = topology.TopologyCache()
+        self._cache = topology.TopologyCache(engine)
 
     async def set(
         self,
@@ -53,52 +63,56 @@ class AsyncTopologyAPI(AsyncAPIBase):
         Raises InvalidTopology, which names the agents concerned, InvalidName, Conflict; with a
         consensus store NoMajority and WrongConsensusStore, without one NotReplicated.
         """
-        return await self._run(
-            topology.put(
-                self._store,
-                self._directory,
-                kind,
-                members,
-                options,
-                expected_version=expected_version,
-                by=by,
-                reason=reason,
-            )
-        )
+        _check_arguments(expected_version, by, reason)
+        topology = await self._build(kind, members, options)
+        return await self._replace(check_topology(topology), expected_version, by, reason)
 
     async def plan(
         self, kind: str | Topology, members: Iterable[str] | None = None, /, **options: Any
     ) -> TopologyDiff:
         """Returns what `set` would change, and the problems it would have. Changes nothing."""
-        return await self._run(topology.plan(self._directory, kind, members, options))
+        then = await self._build(kind, members, options)
+        now = await self.get()
+        return compare(AccessView(now.version, now.topology), then)
 
     async def get(self) -> TopologyVersion:
         """Returns the topology; version 0 if none was ever set. Raises UnrecognizedData."""
-        return await self._run(topology.get())
+        found = await self._engine.run(store.get_topology())
+        assert found is not None
+        return found
 
     async def available_agents(self) -> list[str]:
         """Returns the names of all online agents: the members of a topology by default."""
-        return await self._run(topology.available_agents(self._directory))
+        await update_directory(self._engine, self._directory, afresh=True)
+        return sorted(view.name for view in self._directory.find(AgentQuery()))
 
     async def history(self) -> tuple[TopologyVersion, ...]:
         """Returns the last 32 versions, newest first."""
-        return await self._run(topology.history())
+        return await self._engine.run(store.get_history())
 
     async def restore(
         self, version: int, *, expected_version: int | None = None, by: str = "operator"
     ) -> TopologyVersion:
         """Sets an earlier version again, as a new one. Raises TopologyNotFound, Conflict."""
-        return await self._run(
-            topology.restore(self._store, version, expected_version=expected_version, by=by)
-        )
+        found = await self.history()
+        old = next((one for one in found if one.version == version), None)
+        if old is None:
+            kept = ", ".join(str(one.version) for one in found) or "none yet"
+            raise TopologyNotFound(
+                f"Version {version!r} of the topology is not kept; there are: {kept}.",
+                version=version,
+            )
+        _check_arguments(expected_version, by, "")
+        why = f"version {version} again"
+        topology = None if old.topology is None else check_topology(old.topology)
+        return await self._replace(topology, expected_version, by, why)
 
     async def clear(
         self, *, expected_version: int | None = None, by: str = "operator", reason: str = ""
     ) -> TopologyVersion:
         """Removes the topology: every agent may send to every other. Raises Conflict."""
-        return await self._run(
-            topology.clear(self._store, expected_version=expected_version, by=by, reason=reason)
-        )
+        _check_arguments(expected_version, by, reason)
+        return await self._replace(None, expected_version, by, reason)
 
     async def view(self, *, max_age: float = topology.MAX_AGE_S) -> AccessView:
         """Returns the topology in a form that answers who may send to whom.
@@ -109,7 +123,7 @@ class AsyncTopologyAPI(AsyncAPIBase):
         now_s = monotonic()
         if self._cache.fresh(now_s, max_age):
             return self._cache.view
-        return await self._run(self._cache.compare(now_s))
+        return await self._cache.compare(now_s)
 
     async def can_send(self, sender: str, receiver: str) -> AccessDecision:
         """Returns whether one agent may send to another now, and if not, why.
@@ -117,3 +131,44 @@ class AsyncTopologyAPI(AsyncAPIBase):
         The decision is true or false itself. "" stands for somebody who is no agent.
         """
         return (await self.view()).can_send(sender, receiver)
+
+    async def _replace(
+        self, topology: Topology | None, expected_version: int | None, by: str, reason: str
+    ) -> TopologyVersion:
+        with own_changes.TOPOLOGY.changing():
+            await fleet_settings.set_topology(
+                self._engine,
+                self._store,
+                topology,
+                expected_version=expected_version,
+                by=by,
+                reason=reason,
+            )
+        return await self.get()
+
+    async def _build(
+        self, kind: str | Topology, members: Iterable[str] | None, given: dict[str, Any]
+    ) -> Topology:
+        """Builds the topology that a caller asks for. Default members: all online agents."""
+        if isinstance(kind, Topology):
+            if members is not None or given:
+                raise invalid_topology("form", "A Topology is complete: give nothing else with it.")
+            return kind
+        named = {"groups", "reports", "links"} & set(given)
+        if members is None and not named:
+            members = await self.available_agents()
+            if not members:
+                raise invalid_topology("size", "No agent is online: name the members.")
+        return make_topology(kind, members or (), **given)
+
+
+def _check_arguments(expected_version: Any, by: Any, reason: Any) -> None:
+    if expected_version is not None and not is_whole(expected_version, 0):
+        raise InvalidOption(
+            f"expected_version={expected_version!r}: give the version that must be set now, "
+            "0 for none.",
+            option="expected_version",
+        )
+    for option, text in (("by", by), ("reason", reason)):
+        if not isinstance(text, str):
+            raise InvalidOption(f"{option}={text!r} is not text.", option=option)

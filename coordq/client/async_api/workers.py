@@ -1,13 +1,21 @@
 """`client.workers`: list live workers and send them commands."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import builtins
+import json
+from typing import Final
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations.queues import read_stats
-from coordq.client.operations.workers import send_command
+from coordq.client.async_api.queues import read_stats
+from coordq.engine import keys
+from coordq.errors import WorkerNotFound
 from coordq.work.queue import WorkerView
+
+INBOX_TTL_S: Final = 60
+"""A command that no worker has fetched by then was for a worker that is gone."""
 
 
 class AsyncWorkersAPI(AsyncAPIBase):
@@ -15,16 +23,28 @@ class AsyncWorkersAPI(AsyncAPIBase):
 
     async def list(self) -> builtins.list[WorkerView]:
         """Returns all live workers."""
-        return [*(await self._run(read_stats(self._shards))).workers]
+        return [*(await read_stats(self._engine)).workers]
 
     async def stop(self, name: str) -> None:
         """Tells a worker to cancel its running tasks, give them back, and exit."""
-        await self._run(send_command(self._namespace, self._shards, name, "stop"))
+        await self._send_command(name, "stop")
+
+    async def _send_command(self, worker: str, command: str) -> None:
+        """Puts a command into the inbox of a live worker. Raises WorkerNotFound."""
+        stats = await read_stats(self._engine)
+        if all(live.name != worker for live in stats.workers):
+            names = ", ".join(live.name for live in stats.workers) or "none"
+            raise WorkerNotFound(
+                f"No live worker is called {worker!r}; alive: {names}.", worker=worker
+            )
+        inbox = keys.inbox(keys.root(self._namespace, 0), worker)
+        await self._engine.execute(0, "RPUSH", inbox, json.dumps({"do": command}))
+        await self._engine.execute(0, "EXPIRE", inbox, INBOX_TTL_S)
 
     async def drain(self, name: str) -> None:
         """Tells a worker to take no new tasks, finish the running ones, and exit."""
-        await self._run(send_command(self._namespace, self._shards, name, "drain"))
+        await self._send_command(name, "drain")
 
     async def dump_stacks(self, name: str) -> None:
         """Tells a worker to write the stacks of all its threads to its stderr."""
-        await self._run(send_command(self._namespace, self._shards, name, "dump"))
+        await self._send_command(name, "dump")

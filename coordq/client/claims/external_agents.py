@@ -1,38 +1,40 @@
 """Finds the agents outside workers that are at work, for statistics and explanations."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from typing import Final
 
 from coordq import clock
-from coordq.client.operations.operation import Operation, RedisCommand
 from coordq.engine import agent_keys, keys
+from coordq.engine.async_engine import AsyncEngine
 from coordq.stored_data import read_each
 from coordq.work.external_claim import Claimant, list_external_claims, read_claimant
 
 ACTIVE_MS: Final = 60_000
 
 
-def external_holders(shards: int) -> Operation[list[str]]:
+async def external_holders(engine: AsyncEngine) -> list[str]:
     """Returns the agent of each claim that is held outside workers."""
     holders: dict[bytes, str] = {}
-    for shard in range(shards):
+    for shard in range(engine.shards):
         cursor = None
         while cursor != 0:
-            cursor, page = yield list_external_claims(shard, cursor or 0)
+            cursor, page = await engine.run(list_external_claims(shard, cursor or 0))
             holders |= page
     return list(holders.values())
 
 
-def active_claimants(namespace: str, shards: int) -> Operation[set[Claimant]]:
+async def active_claimants(engine: AsyncEngine) -> set[Claimant]:
     """Returns the agents that have asked for a task in the last minute, or still hold one."""
     since_ms = clock.redis_now_ms() - ACTIVE_MS
     recent: set[Claimant] = set()
     earlier: set[Claimant] = set()
-    for shard in range(shards):
-        key = agent_keys.external_claimants(keys.root(namespace, shard))
+    for shard in range(engine.shards):
+        key = agent_keys.external_claimants(keys.root(engine.namespace, shard))
         for found, span in ((recent, (since_ms, "+inf")), (earlier, ("-inf", since_ms))):
-            texts = yield RedisCommand(shard, ("ZRANGEBYSCORE", key, *span))
+            texts = await engine.execute(shard, "ZRANGEBYSCORE", key, *span)
             found.update(read_each("claimant", read_claimant, zip(texts)))
-    holders = set((yield from external_holders(shards))) if earlier - recent else set()
+    holders = set(await external_holders(engine)) if earlier - recent else set()
     return recent | {one for one in earlier if one.name in holders}

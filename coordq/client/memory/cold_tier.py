@@ -1,26 +1,28 @@
 """A process's access to the cold tier. It checks each time that its store is the fleet's."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import MemorySearch
-from coordq.client.operations.operation import Operation, RedisCommand, StoreCommand
+from coordq.client.pairs.async_concurrency import run_in_thread
 from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Argument
 from coordq.engine.memory import memory_keys
 from coordq.engine.memory.choose_store import ENV_VAR, ChosenStore, choose_store
-from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol
-from coordq.engine.redis_url import RedisURL
+from coordq.engine.memory.rows import MemoryStoreProtocol
 from coordq.errors import ColdStoreUnreachable, InvalidSetting, Refused, WrongColdStore
 from coordq.state.memory import calls, retention, tier_calls
-from coordq.state.memory.entry import MemoryEntry, StoredEntry
-from coordq.state.memory.rows import from_row
+from coordq.state.memory.entry import MemoryEntry
+from coordq.state.memory.rows import read_stored
 from coordq.state.memory.tier_calls import BATCH, IN_REDIS, TierStatus
 from coordq.stored_data import read_each
 
@@ -39,42 +41,38 @@ class ColdTier:
     epoch: that of the leader; "" for a client.
     """
 
-    def __init__(
-        self, address: RedisURL, run_in_thread: Callable[[Callable[[], Any]], Any], epoch: str = ""
-    ) -> None:
+    def __init__(self, engine: AsyncEngine, epoch: str = "") -> None:
         self.epoch = epoch
         self.limits = retention.TierLimits()
-        self._address = address
-        self._run_in_thread = run_in_thread
+        self._engine = engine
         self._announced_embedder = ""
 
     @cached_property
     def _chosen(self) -> ChosenStore:
-        return choose_store(self._address)
+        return choose_store(self._engine.address)
 
-    def blocking(self, function: Callable[..., T], *args: object) -> Operation[T]:
+    async def blocking(self, function: Callable[..., T], *args: object) -> T:
         """Calls a function that blocks."""
-        result: T = yield StoreCommand(partial(self._run_in_thread, partial(function, *args)))
-        return result
+        return await run_in_thread(partial(function, *args))
 
-    def command(self, name: str, key: Callable[[str], str], *args: Argument) -> RedisCommand:
+    async def command(self, name: str, key: Callable[[str], str], *args: Argument) -> Any:
         """A Redis command on one of `memory_keys`."""
-        root = keys.root(self._address.namespace, calls.SHARD)
-        return RedisCommand(calls.SHARD, (name, key(root), *args))
+        root = keys.root(self._engine.namespace, calls.SHARD)
+        return await self._engine.execute(calls.SHARD, name, key(root), *args)
 
-    def chosen(self) -> Operation[ChosenStore]:
+    async def chosen(self) -> ChosenStore:
         """Returns the store of this process. The first call may import a driver."""
         if "_chosen" not in vars(self):
-            yield from self.blocking(lambda: self._chosen)
+            await self.blocking(lambda: self._chosen)
         return self._chosen
 
-    def open(self) -> Operation[tuple[MemoryStoreProtocol | None, TierStatus]]:
+    async def open(self) -> tuple[MemoryStoreProtocol | None, TierStatus]:
         """Returns the fleet's store, or None if Redis has all entries."""
-        chosen = yield from self.chosen()
-        status: TierStatus = yield tier_calls.tier_status()
+        chosen = await self.chosen()
+        status = await self._engine.run(tier_calls.tier_status())
         store = chosen.store if chosen.file is None or chosen.file.exists() else None
         if status.has_store and (
-            store is None or (yield from self.blocking(store.identity)) != status.identity
+            store is None or await self.blocking(store.identity) != status.identity
         ):
             ours = "another store of that name" if chosen.shown == status.shown else chosen.shown
             raise WrongColdStore(
@@ -85,91 +83,97 @@ class ColdTier:
             )
         return store, status
 
-    def bind(self, *, force: bool = False) -> Operation[tuple[MemoryStoreProtocol | None, str]]:
+    async def bind(self, *, force: bool = False) -> tuple[MemoryStoreProtocol | None, str]:
         """Makes this process's store the fleet's, if that has none. Returns it and its identity."""
-        chosen = yield from self.chosen()
+        chosen = await self.chosen()
         while True:
-            status = (yield tier_calls.tier_status()) if force else (yield from self.open())[1]
+            status = (
+                await self._engine.run(tier_calls.tier_status())
+                if force
+                else (await self.open())[1]
+            )
             store = chosen.store
-            identity = IN_REDIS if store is None else (yield from self.blocking(store.identity))
-            if identity == status.identity or (
-                yield tier_calls.bind_store(self.epoch, status.identity, identity, chosen.shown)
+            identity = IN_REDIS if store is None else await self.blocking(store.identity)
+            if identity == status.identity or await self._engine.run(
+                tier_calls.bind_store(self.epoch, status.identity, identity, chosen.shown)
             ):
                 return store, identity
 
-    def collect(self, search: MemorySearch) -> Operation[None]:
+    async def collect(self, search: MemorySearch) -> None:
         """Adds the store's candidates to a search.
 
         Call it after reading the warm index: then an entry that moves is in at least one of them.
         """
         try:
-            store, _ = yield from self.open()
+            store, _ = await self.open()
             if store is None:
                 return
-            yield from self.blocking(search.collect, [store])
+            await self.blocking(search.collect, [store])
         except (ColdStoreUnreachable, WrongColdStore) as error:
             advice = "Meanwhile a search of the tiers hot and warm works."
             raise type(error)(f"{error} {advice}", **error.facts) from None
         if search.embedder not in {"", self._announced_embedder}:
             with suppress(Refused):
-                yield self.command("HSET", memory_keys.memory_totals, "embedder", search.embedder)
+                await self.command("HSET", memory_keys.memory_totals, "embedder", search.embedder)
                 self._announced_embedder = search.embedder
 
-    def get(self, entry_id: str) -> Operation[MemoryEntry]:
+    async def get(self, entry_id: str) -> MemoryEntry:
         """Returns an entry whose text is not in Redis. Raises MemoryEntryNotFound."""
-        store, _ = yield from self.open()
-        rows = {} if store is None else (yield from self.blocking(store.get, [entry_id]))
+        store, _ = await self.open()
+        rows = {} if store is None else await self.blocking(store.get, [entry_id])
         entries = [stored.entry for stored in read_stored(list(rows.values()))]
-        valid: list[MemoryEntry] = yield calls.use(entries, 1, count=False, superseded=True)
+        valid = await self._engine.run(calls.use(entries, 1, count=False, superseded=True))
         if not valid:
             raise calls.not_found(entry_id)
         return valid[0]
 
-    def forget(self, entry_id: str) -> Operation[None]:
+    async def forget(self, entry_id: str) -> None:
         """Deletes the rows of a forgotten entry and of those that were merged with it.
 
         Their tombstones have the same version. If the store fails, these hide the rows.
         """
         try:
-            store, _ = yield from self.open()
-            version = store and (
-                yield self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
-            )
+            store, _ = await self.open()
+            version = store and await self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
             if store is not None and version:
-                together = yield from self._tombstones(version, version)
-                yield from self.blocking(store.forget, {one.id: one.version for one in together})
-            yield from self.purge()
+                together = await self._tombstones(version, version)
+                await self.blocking(store.forget, {one.id: one.version for one in together})
+            await self.purge()
         except STORE_ERRORS as error:
             _log.warning("memory entry %s is forgotten; its row goes later: %s", entry_id, error)
 
-    def purge(self) -> Operation[int]:
+    async def purge(self) -> int:
         """Hands some old tombstones over from Redis to the store. Returns how many."""
-        store, status = yield from self.open()
-        tombstones = yield from self._tombstones("-inf", (status.now_ms - TOMBSTONE_MS) * 1000)
+        store, status = await self.open()
+        tombstones = await self._tombstones("-inf", (status.now_ms - TOMBSTONE_MS) * 1000)
         if not tombstones:
             return 0
         if store is not None:
-            yield from self.blocking(store.forget, {one.id: one.version for one in tombstones})
-        return int((yield tier_calls.move(self.epoch, status.identity, "purge", tombstones)))
+            await self.blocking(store.forget, {one.id: one.version for one in tombstones})
+        return int(
+            await self._engine.run(
+                tier_calls.move(self.epoch, status.identity, "purge", tombstones)
+            )
+        )
 
-    def _tombstones(self, lowest: Argument, highest: Argument) -> Operation[list[MemoryEntry]]:
+    async def _tombstones(self, lowest: Argument, highest: Argument) -> list[MemoryEntry]:
         span = (lowest, highest, "WITHSCORES", "LIMIT", 0, BATCH)
-        reply = yield self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *span)
+        reply = await self.command("ZRANGEBYSCORE", memory_keys.memory_forgotten, *span)
         return read_each(
             "memory tombstone",
             lambda entry_id, score: MemoryEntry(entry_id.decode(), "", version=int(float(score))),
             zip(reply[::2], reply[1::2], strict=True),
         )
 
-    def embed_some(self, embedder: MemoryEmbedder) -> Operation[set[str]]:
+    async def embed_some(self, embedder: MemoryEmbedder) -> set[str]:
         """Embeds rows that have no vector of a loaded embedder for a second; returns their ids."""
-        store, _ = yield from self.open()
-        return set() if store is None else (yield from self.blocking(_embed, store, embedder))
+        store, _ = await self.open()
+        return set() if store is None else await self.blocking(_embed, store, embedder)
 
-    def describe(self) -> Operation[str]:
+    async def describe(self) -> str:
         """Says where cold entries are kept, without asking the store."""
-        status: TierStatus = yield tier_calls.tier_status()
-        shown = status.shown or (yield from self.chosen()).shown
+        status = await self._engine.run(tier_calls.tier_status())
+        shown = status.shown or (await self.chosen()).shown
         if shown != IN_REDIS:
             return shown
         return (
@@ -178,27 +182,22 @@ class ColdTier:
             f"so far). To keep all, give clients and supervisors {ENV_VAR}=postgres://..."
         )
 
-    def explain(self, entry: MemoryEntry) -> Operation[retention.TierExplanation]:
+    async def explain(self, entry: MemoryEntry) -> retention.TierExplanation:
         """Says why an entry is in its tier."""
-        status: TierStatus = yield tier_calls.tier_status()
+        status = await self._engine.run(tier_calls.tier_status())
         merged = False
         if entry.superseded_by:
             both = (entry.id, entry.superseded_by)
-            merged = all((yield self.command("HMGET", memory_keys.memory_merged, *both)))
-        in_redis = yield self.command("ZSCORE", memory_keys.memory_indexed, entry.id)
+            merged = all(await self.command("HMGET", memory_keys.memory_merged, *both))
+        in_redis = await self.command("ZSCORE", memory_keys.memory_indexed, entry.id)
         place = "Redis" if in_redis is not None else status.shown or "the cold store"
-        used = yield self.command("ZSCORE", memory_keys.memory_review, entry.id)
+        used = await self.command("ZSCORE", memory_keys.memory_review, entry.id)
         return retention.explain(entry, status.now_ms, place, merged=merged, used=bool(used))
 
     def close(self) -> None:
         """Closes the connection to the store. It blocks."""
         if "_chosen" in vars(self) and self._chosen.store is not None:
             self._chosen.store.close()
-
-
-def read_stored(rows: Sequence[MemoryRow]) -> list[StoredEntry]:
-    """The entries of rows; damaged ones are logged and left out."""
-    return read_each("memory entry", lambda _, row: from_row(row), ((row.id, row) for row in rows))
 
 
 def _embed(store: MemoryStoreProtocol, embedder: MemoryEmbedder) -> set[str]:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from coordq import settings
-from coordq.client.operations.operation import chunks
 from coordq.clock import lease_time
+from coordq.engine.call import chunks
 from coordq.engine.memory.rows import MemoryRow, pack_vector
 from coordq.errors import InvalidSetting
 from coordq.similarity.embedder import NAMES, Embedder, Embedding, choose, embedded

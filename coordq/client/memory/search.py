@@ -1,12 +1,14 @@
 """The steps of a search: collect candidates from each store, rank them, let Redis confirm them."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
 from typing import Final
 
-from coordq.client.operations.operation import Operation, chunks
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol, RowFilter
 from coordq.errors import ReadOnly, RedisFull
 from coordq.state.memory import calls
@@ -22,25 +24,28 @@ CANDIDATES_MAX: Final = 10_000
 """The most from each store, when the best ones turn out to be no longer valid."""
 
 
-@dataclass(slots=True)
 class MemorySearch:
     """One search, and the candidates that it has so far."""
 
-    text: str
-    where: RowFilter
-    limit: int
-    tiers: tuple[str, ...]
-    count_use: bool = True
-    vector: bytes = b""
-    embedder: str = ""
-    min_similarity: float = 0.0
-    by_words: list[ScoredRows] = field(default_factory=list)
-    by_meaning: list[tuple[MemoryRow, float]] = field(default_factory=list)
-    found: list[MemoryEntry] = field(default_factory=list)
-    """The results so far, best first."""
-    _extra: int = EXTRA_CANDIDATES
-    _has_more: bool = False
-    _checked: set[str] = field(default_factory=set)
+    def __init__(
+        self,
+        text: str,
+        where: RowFilter,
+        limit: int,
+        tiers: tuple[str, ...],
+        *,
+        count_use: bool = True,
+    ) -> None:
+        self.text, self.where, self.limit, self.tiers = text, where, limit, tiers
+        self.count_use = count_use
+        self.vector, self.embedder, self.min_similarity = b"", "", 0.0
+        self.by_words: list[ScoredRows] = []
+        self.by_meaning: list[tuple[MemoryRow, float]] = []
+        self.found: list[MemoryEntry] = []
+        """The results so far, best first."""
+        self._extra = EXTRA_CANDIDATES
+        self._has_more = False
+        self._checked: set[str] = set()
 
     def collect(self, stores: Iterable[MemoryStoreProtocol]) -> None:
         """Adds the candidates of some stores. It blocks."""
@@ -54,7 +59,7 @@ class MemorySearch:
                 self.by_meaning += similar
                 self._has_more |= len(similar) == amount
 
-    def confirm(self) -> Operation[bool]:
+    async def confirm(self, engine: AsyncEngine) -> bool:
         """Adds the best candidates that are not forgotten, superseded or expired to `found`.
 
         Returns whether the search is complete. If not, the next `collect` takes more candidates.
@@ -67,9 +72,11 @@ class MemorySearch:
             entries = read_each("memory entry", _entry_of, ((row.id, row) for row in rows))
             missing = self.limit - len(self.found)
             try:
-                valid = yield calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
+                valid = await engine.run(
+                    calls.use(entries, missing, count=self.count_use, tiers=self.tiers)
+                )
             except (RedisFull, ReadOnly):
-                valid = yield calls.use(entries, missing, count=False, tiers=self.tiers)
+                valid = await engine.run(calls.use(entries, missing, count=False, tiers=self.tiers))
             self.found += valid
             if len(self.found) == self.limit:
                 return True

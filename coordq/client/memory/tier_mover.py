@@ -5,6 +5,8 @@ still has the version that was copied. So a mover may die or freeze at any step,
 run at once. A late copy of a forgotten entry meets its tombstone, in Redis or in the store.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import logging
@@ -14,16 +16,17 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from coordq.client.memory.cold_tier import TOMBSTONE_MS, ColdTier, read_stored
-from coordq.client.operations.operation import Operation, chunks
+from coordq.client.memory.cold_tier import TOMBSTONE_MS, ColdTier
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.engine.memory import memory_keys
 from coordq.engine.memory.rows import MemoryRow, MemoryStoreProtocol, unpack_vector
 from coordq.errors import CoordqError, RedisFull
 from coordq.state.memory import calls, retention, tier_calls
 from coordq.state.memory.entry import AddedEntry, MemoryEntry, StoredEntry
 from coordq.state.memory.retention import WARM_STRENGTH, merge_key, strength, surplus
-from coordq.state.memory.rows import to_row
-from coordq.state.memory.tier_calls import BATCH, Action, Sized, TierStatus
+from coordq.state.memory.rows import read_stored, to_row
+from coordq.state.memory.tier_calls import BATCH, Action, Sized
 from coordq.state.memory.validation import TAGS_MAX
 from coordq.stored_data import read_each
 
@@ -38,20 +41,23 @@ _log = logging.getLogger("coordq")
 class TierMover:
     """Its operations raise STORE_ERRORS, and for a leader StaleEpoch."""
 
-    def __init__(self, cold: ColdTier, counts: Counter[str] | None = None) -> None:
+    def __init__(
+        self, engine: AsyncEngine, cold: ColdTier, counts: Counter[str] | None = None
+    ) -> None:
+        self._engine = engine
         self.counts: Counter[str] = Counter() if counts is None else counts
         self._cold = cold
         self._merge_keys: dict[str, str] = {}
         """By id, for the entries in Redis, so that each text is read once."""
 
-    def maintain(self) -> Operation[None]:
+    async def maintain(self) -> None:
         """One round of the leader."""
-        sized = yield from _entries_in_redis()
+        sized = await _entries_in_redis(self._engine)
         with suppress(RedisFull):  # moving makes room
-            if (yield from self._merge([entry for entry, _ in sized])):
-                sized = yield from _entries_in_redis()
-            sized = yield from self._review(sized)
-        yield from self._demote(sized)
+            if await self._merge([entry for entry, _ in sized]):
+                sized = await _entries_in_redis(self._engine)
+            sized = await self._review(sized)
+        await self._demote(sized)
 
     def is_overdue(self, added: AddedEntry) -> bool:
         """Whether the warm tier is so far over its limits that no leader seems to work."""
@@ -59,84 +65,84 @@ class TierMover:
         over = added.warm_entries > 1.1 * limits.warm or added.redis_bytes > 1.5 * limits.warm_bytes
         return added.near_limit or (over and added.entry.tier == "warm")
 
-    def is_due(self) -> Operation[bool]:
+    async def is_due(self) -> bool:
         """Whether the warm tier is so full that the leader should move entries at once."""
-        status: TierStatus = yield tier_calls.tier_status()
+        status = await self._engine.run(tier_calls.tier_status())
         near_limit = retention.is_near_limit(status.used_bytes, status.limit_bytes)
-        can_move = status.warm > 0 and (yield from self._cold.chosen()).store is not None
+        can_move = status.warm > 0 and (await self._cold.chosen()).store is not None
         return status.warm > 1.02 * self._cold.limits.warm or (near_limit and can_move)
 
-    def make_room(self) -> Operation[None]:
+    async def make_room(self) -> None:
         """Lets one client at a time move the surplus of the warm tier. Errors are logged."""
         command, key = self._cold.command, memory_keys.memory_moving
         try:
-            if (yield command("SET", key, 1, "NX", "PX", CLIENT_TURN_MS)):
+            if await command("SET", key, 1, "NX", "PX", CLIENT_TURN_MS):
                 before = self.counts["archive"]
-                yield from self._demote((yield from _entries_in_redis()))
+                await self._demote(await _entries_in_redis(self._engine))
                 if self.counts["archive"] > before:
-                    yield command("DEL", key)
+                    await command("DEL", key)
         except CoordqError as error:
             _log.warning("warm memory entries cannot become cold: %s", error)
 
-    def update_row(self, entry_id: str) -> Operation[None]:
+    async def update_row(self, entry_id: str) -> None:
         """Copies the state of an entry to its row, if it has one. Errors are logged."""
         cold = self._cold
         try:
-            store, _ = yield from cold.open()
-            if store is None or not (yield from cold.blocking(store.get, [entry_id])):
+            store, _ = await cold.open()
+            if store is None or not await cold.blocking(store.get, [entry_id]):
                 return
-            state = yield cold.command("HGET", memory_keys.memory_known, entry_id)
+            state = await cold.command("HGET", memory_keys.memory_known, entry_id)
             known = [(entry_id.encode(), state)] if state else []
             entries = read_each("memory entry", tier_calls.without_text, known)
             lasting = [one for one in entries if one.tier != "hot"]
-            yield from cold.blocking(_copy, store, (yield from self._with_texts(store, lasting)))
+            await cold.blocking(_copy, store, await self._with_texts(store, lasting))
         except CoordqError as error:
             _log.warning("the row of memory entry %s is left to the leader: %s", entry_id, error)
 
-    def restore(self) -> Operation[bool]:
+    async def restore(self) -> bool:
         """Makes a page of rows known to a Redis that is new to the store; true if more follow."""
         cold = self._cold
-        store, status = yield from cold.open()
+        store, status = await cold.open()
         if store is None:
             return False
-        if not status.has_store and (yield from cold.blocking(store.page, "", 1)):
-            yield from cold.bind()
-        after = yield cold.command("HGET", memory_keys.memory_store, "restore_after")
+        if not status.has_store and await cold.blocking(store.page, "", 1):
+            await cold.bind()
+        after = await cold.command("HGET", memory_keys.memory_store, "restore_after")
         if after is None or status.used_bytes > status.limit_bytes:
             return False
-        rows = yield from cold.blocking(store.page, after.decode(errors="replace"), BATCH)
+        rows = await cold.blocking(store.page, after.decode(errors="replace"), BATCH)
         entries = [stored.entry for stored in read_stored(rows)]
         deadline_ms, last = status.now_ms + TOMBSTONE_MS // 2, rows[-1].id if rows else ""
-        self.counts["restore"] += yield tier_calls.restore(cold.epoch, deadline_ms, last, entries)
+        self.counts["restore"] += await self._engine.run(
+            tier_calls.restore(cold.epoch, deadline_ms, last, entries)
+        )
         return bool(rows)
 
-    def _demote(self, sized: Sized) -> Operation[None]:
+    async def _demote(self, sized: Sized) -> None:
         cold, limits = self._cold, self._cold.limits
-        now_ms, room = yield from self._time_and_room(sized)
+        now_ms, room = await self._time_and_room(sized)
         leaving = self._not_warm([one for one in sized if one[0].tier == "warm"], now_ms, room)
         still_here = [entry for entry, _ in sized if entry.tier == "cold"]
         if not leaving and not still_here:
             return
-        store, identity = yield from cold.bind()
+        store, identity = await cold.bind()
         if store is not None:
-            yield from self._archive(store, identity, [*leaving, *still_here])
+            await self._archive(store, identity, [*leaving, *still_here])
             return
-        if (yield from self._move(identity, "archive", leaving)):
-            sized = yield from _entries_in_redis()
+        if await self._move(identity, "archive", leaving):
+            sized = await _entries_in_redis(self._engine)
         kept = [one for one in sized if one[0].tier == "cold"]
         weakest = surplus(kept, now_ms, limits.cold, limits.cold_bytes)
-        if dropped := (yield from self._move(identity, "drop", weakest)):
-            _log.warning(
-                "%d memory entries are deleted from %s", dropped, (yield from cold.describe())
-            )
+        if dropped := await self._move(identity, "drop", weakest):
+            _log.warning("%d memory entries are deleted from %s", dropped, await cold.describe())
 
-    def _time_and_room(self, sized: Sized) -> Operation[tuple[int, int | None]]:
+    async def _time_and_room(self, sized: Sized) -> tuple[int, int | None]:
         """Returns the time, and the bytes that `maxmemory` leaves for the warm tier.
 
         Without a store that is None, as without `maxmemory`: a move would free nothing.
         """
-        status: TierStatus = yield tier_calls.tier_status()
-        if not status.limit_bytes or (yield from self._cold.chosen()).store is None:
+        status = await self._engine.run(tier_calls.tier_status())
+        if not status.limit_bytes or (await self._cold.chosen()).store is None:
             return status.now_ms, None
         return status.now_ms, retention.warm_room(sized, status.used_bytes, status.limit_bytes)
 
@@ -152,89 +158,95 @@ class TierMover:
             over = max(over, surplus(in_redis, now_ms, limits.warm, room), key=len)
         return [one[0] for one in weak] + over
 
-    def _archive(
+    async def _archive(
         self, store: MemoryStoreProtocol, identity: str, entries: list[MemoryEntry]
-    ) -> Operation[None]:
+    ) -> None:
         judged = {entry.id: entry for entry in entries}
         ids = list(judged)
         while ids:
-            amount, found = yield calls.read_page(ids)
+            amount, found = await self._engine.run(calls.read_page(ids))
             del ids[:amount]
             found = [one for one in found if one.entry.version == judged[one.entry.id].version]
-            copied, forgotten = yield from self._cold.blocking(_copy, store, found)
-            yield from self._move(identity, "archive", [judged[one] for one in copied])
-            yield from self._move(identity, "drop", [judged[one] for one in forgotten])
+            copied, forgotten = await self._cold.blocking(_copy, store, found)
+            await self._move(identity, "archive", [judged[one] for one in copied])
+            await self._move(identity, "drop", [judged[one] for one in forgotten])
 
-    def _move(self, identity: str, action: Action, entries: list[MemoryEntry]) -> Operation[int]:
+    async def _move(self, identity: str, action: Action, entries: list[MemoryEntry]) -> int:
         changed = 0
         for batch in chunks(entries, BATCH):
-            changed += yield tier_calls.move(self._cold.epoch, identity, action, batch)
+            changed += await self._engine.run(
+                tier_calls.move(self._cold.epoch, identity, action, batch)
+            )
         self.counts[action] += changed
         return changed
 
-    def _review(self, sized: Sized) -> Operation[Sized]:
+    async def _review(self, sized: Sized) -> Sized:
         """Makes used cold entries warm if they are strong enough, and updates the others' rows.
 
         Returns the entries in Redis afterwards.
         """
         cold = self._cold
-        ids = yield cold.command("ZRANGE", memory_keys.memory_review, 0, REVIEW_MAX)
+        ids = await cold.command("ZRANGE", memory_keys.memory_review, 0, REVIEW_MAX)
         warm = [one for one in sized if one[0].tier == "warm"]
-        now_ms, room = yield from self._time_and_room(sized)
+        now_ms, room = await self._time_and_room(sized)
         for batch in chunks(ids, BATCH):
-            store, status = yield from cold.open()
-            states = yield cold.command("HMGET", memory_keys.memory_known, *batch)
+            store, status = await cold.open()
+            states = await cold.command("HMGET", memory_keys.memory_known, *batch)
             known = [pair for pair in zip(batch, states, strict=True) if pair[1]]
             entries = read_each("memory entry", tier_calls.without_text, known)
-            found = yield from self._with_texts(store, [e for e in entries if e.tier == "cold"])
+            found = await self._with_texts(store, [e for e in entries if e.tier == "cold"])
             warm += [(one.entry, _size(one)) for one in found]
             staying = {entry.id for entry in self._not_warm(warm, now_ms, room)}
             if store is not None:
-                yield from cold.blocking(_copy, store, found)
+                await cold.blocking(_copy, store, found)
             for one in found:
                 if one.entry.id not in staying:
-                    self.counts["promote"] += yield tier_calls.promote(cold.epoch, one)
-            yield from self._move(status.identity, "review", entries)
-        return (yield from _entries_in_redis()) if ids else sized
+                    self.counts["promote"] += await self._engine.run(
+                        tier_calls.promote(cold.epoch, one)
+                    )
+            await self._move(status.identity, "review", entries)
+        return await _entries_in_redis(self._engine) if ids else sized
 
-    def _with_texts(
+    async def _with_texts(
         self, store: MemoryStoreProtocol | None, entries: list[MemoryEntry]
-    ) -> Operation[list[StoredEntry]]:
+    ) -> list[StoredEntry]:
         by_id = {entry.id: entry for entry in entries}
-        rows = {} if store is None else (yield from self._cold.blocking(store.get, list(by_id)))
+        rows = {} if store is None else await self._cold.blocking(store.get, list(by_id))
         found, ids = [], [entry_id for entry_id in by_id if entry_id not in rows]
         for one in read_stored(list(rows.values())):
             old = one.entry
             entry = replace(by_id[old.id], content=old.content, data=old.data, author=old.author)
             found.append(replace(one, entry=entry))
         while ids:
-            amount, page = yield calls.read_page(ids)
+            amount, page = await self._engine.run(calls.read_page(ids))
             del ids[:amount]
             found += page
         return found
 
-    def _merge(self, entries: list[MemoryEntry]) -> Operation[bool]:
+    async def _merge(self, entries: list[MemoryEntry]) -> bool:
         """Merges warm duplicates into the oldest, one each in a round; true if there are any."""
         entries = [one for one in entries if one.tier == "warm" and not one.superseded_by]
         keys = self._merge_keys = {one.id: self._merge_keys.get(one.id, "") for one in entries}
         unread = [entry_id for entry_id, key in keys.items() if not key]
         while unread:
-            amount, page = yield calls.read_page(unread)
+            amount, page = await self._engine.run(calls.read_page(unread))
             del unread[:amount]
             keys.update((one.entry.id, merge_key(one.entry)) for one in page)
         oldest: dict[str, MemoryEntry] = {}
         for entry in sorted(entries, key=lambda one: one.created_us):
             kept = oldest.setdefault(keys[entry.id] or entry.id, entry)
             if kept is not entry and len({*kept.tags, *entry.tags}) <= TAGS_MAX:
-                self.counts["merge"] += yield tier_calls.merge(self._cold.epoch, kept, entry)
+                self.counts["merge"] += await self._engine.run(
+                    tier_calls.merge(self._cold.epoch, kept, entry)
+                )
         return len(oldest) < len(entries)
 
 
-def _entries_in_redis() -> Operation[Sized]:
+async def _entries_in_redis(engine: AsyncEngine) -> Sized:
     sized: Sized = []
     after = None
     while after != b"":
-        after, page = yield tier_calls.list_states(after or b"")
+        after, page = await engine.run(tier_calls.list_states(after or b""))
         sized += page
     return sized
 

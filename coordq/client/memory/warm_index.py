@@ -1,12 +1,14 @@
 """A client's own search index of the entries whose text is in Redis."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 
-from coordq.client.operations.operation import Operation
 from coordq.clock import redis_now_ms
+from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.memory.rows import MemoryRow
 from coordq.engine.memory.sqlite_store import SQLiteStore
 from coordq.state.memory import calls
@@ -18,7 +20,8 @@ from coordq.state.memory.validation import TIERS
 class WarmIndex:
     """An in-memory store for each tier. One caller at a time may use it."""
 
-    def __init__(self) -> None:
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
         self.stores = {tier: SQLiteStore() for tier in TIERS}
         self._cursor = b""
         self._versions: dict[str, dict[str, int]] = {tier: {} for tier in TIERS}
@@ -35,38 +38,38 @@ class WarmIndex:
         stores = self.stores_of(TIERS)
         return [row for one in stores for row in one.unembedded(embedder, calls.PAGE)][: calls.PAGE]
 
-    def catch_up(self) -> Operation[None]:
+    async def catch_up(self) -> None:
         """Reads all changes that were made before this call. It may be interrupted at any step.
 
         If the stream lacks some, as at first or after a failover, versions are compared.
         """
-        status, cursor, ids = yield calls.read_changes(self._cursor)
+        status, cursor, ids = await self._engine.run(calls.read_changes(self._cursor))
         while status == "more":  # all ids first, so that busy writers cannot keep it reading
-            status, cursor, more = yield calls.read_changes(cursor)
+            status, cursor, more = await self._engine.run(calls.read_changes(cursor))
             ids += more
         if status == "lost":
-            ids = yield from self._outdated_ids()
+            ids = await self._outdated_ids()
         if (now_ms := redis_now_ms()) >= self._next_expiry_ms:
             ids += [entry_id for entry_id, at_ms in self._expires_ms.items() if at_ms <= now_ms]
             self._next_expiry_ms = min(self._expires_ms.values(), default=math.inf)
         if ids:
             self._cursor = b""
-            yield from self._read(list(dict.fromkeys(ids)))
+            await self._read(list(dict.fromkeys(ids)))
         self._cursor = cursor
 
-    def _outdated_ids(self) -> Operation[list[str]]:
+    async def _outdated_ids(self) -> list[str]:
         held = {key: at for tier in self._versions.values() for key, at in tier.items()}
         outdated, after = [], b""
-        while page := (yield calls.list_versions(after)):
+        while page := await self._engine.run(calls.list_versions(after)):
             for after, version in page:
                 entry_id = after.decode(errors="replace")
                 if held.pop(entry_id, None) != version:
                     outdated.append(entry_id)
         return [*held, *outdated]
 
-    def _read(self, ids: list[str]) -> Operation[None]:
+    async def _read(self, ids: list[str]) -> None:
         while ids:
-            amount, found = yield calls.read_page(ids)
+            amount, found = await self._engine.run(calls.read_page(ids))
             self._replace(ids[:amount], found)
             del ids[:amount]
 

@@ -1,18 +1,18 @@
 """Approvals and signals for waiting tasks, shared by both clients."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-from datetime import timedelta
 from typing import Any, Final
 
-from coordq.client.operations.flow_lookup import check_id, get
-from coordq.client.operations.operation import Operation
+from coordq.client.operations.flow_lookup import get_flow_view
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, TaskNotFound
-from coordq.ids import new_id
 from coordq.suggestions import did_you_mean
 from coordq.work import approvals_and_signals as waits
 from coordq.work.flow.status import queries
-from coordq.work.flow.status.view import FlowView
+from coordq.work.flow.status.queries import check_id
 from coordq.work.queries import get_task
 from coordq.work.task import TaskState
 
@@ -20,7 +20,8 @@ NAMED_MAX: Final = 5
 """Keys that an error names at most."""
 
 
-def answer(
+async def answer(
+    engine: AsyncEngine,
     task_id: str,
     step: str = "",
     *,
@@ -29,33 +30,35 @@ def answer(
     note: str,
     value: Any = None,
     key: str = "",
-) -> Operation[None]:
+) -> None:
     """Approves or rejects what a task waits for. step: the key of a task, if `task_id` is a flow.
 
     Raises TaskNotFound, FlowNotFound, Conflict, InvalidInput.
     """
     if step:
         try:
-            task_id = yield from step_id(task_id, step)
+            task_id = await step_id(engine, task_id, step)
         except FlowNotFound:
-            yield from _is_task(task_id, step)
+            await _is_task(engine, task_id, step)
             raise
     try:
-        yield waits.resolve_approval(
-            task_id, approved=approved, by=by, note=note, value=value, key=key
+        await engine.run(
+            waits.resolve_approval(
+                task_id, approved=approved, by=by, note=note, value=value, key=key
+            )
         )
     except TaskNotFound:
-        yield from _is_flow(task_id)
+        await _is_flow(engine, task_id)
         raise
 
 
-def step_id(flow_id: str, step: str) -> Operation[str]:
+async def step_id(engine: AsyncEngine, flow_id: str, step: str) -> str:
     """Finds the id of a flow's task by its key. Raises TaskNotFound, FlowNotFound."""
-    view: FlowView = yield queries.get_flow(check_id(flow_id))
+    view = await engine.run(queries.get_flow(check_id(flow_id)))
     keys: list[str] = []
     at, pages = 0, 1
     while at < pages:
-        page: queries.FlowGraphPage = yield queries.get_graph_page(flow_id, at)
+        page = await engine.run(queries.get_graph_page(flow_id, at))
         for one in page.steps:
             if one.key == step:
                 return one.id
@@ -69,10 +72,10 @@ def step_id(flow_id: str, step: str) -> Operation[str]:
     )
 
 
-def _is_task(flow_id: str, step: str) -> Operation[None]:
+async def _is_task(engine: AsyncEngine, flow_id: str, step: str) -> None:
     """Raises a more helpful error if the id is that of a task."""
     try:
-        yield get_task(flow_id)
+        await engine.run(get_task(flow_id))
     except TaskNotFound:
         return
     raise FlowNotFound(
@@ -82,10 +85,10 @@ def _is_task(flow_id: str, step: str) -> Operation[None]:
     )
 
 
-def _is_flow(task_id: str) -> Operation[None]:
+async def _is_flow(engine: AsyncEngine, task_id: str) -> None:
     """Raises a more helpful error if the id is that of a flow."""
     try:
-        view = yield from get(task_id, steps=True)
+        view = await get_flow_view(engine, task_id, steps=True)
     except FlowNotFound:
         return
     waiting = [
@@ -100,16 +103,3 @@ def _is_flow(task_id: str) -> Operation[None]:
         id=task_id,
         waiting=waiting,
     )
-
-
-def signal(shards: int, name: str, value: Any, *, ttl: float | timedelta) -> Operation[int]:
-    """Sends a signal to all waiting tasks, on every shard. Returns their number."""
-    nonce, woken = new_id(), 0
-    for shard in range(shards):
-        more = True
-        while more:
-            reply: waits.SignalResult = yield waits.send_signal(
-                shard, name, value, ttl=ttl, nonce=nonce
-            )
-            woken, more = woken + reply.woken, reply.more
-    return woken

@@ -7,20 +7,21 @@
 The leading supervisor runs the same operation slowly.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeVar
 
 from coordq.client.operations.audit_dependencies import DependencyAudit
-from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import keys
-from coordq.engine.call import Call
-from coordq.engine.sync_engine import Engine
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import Call, chunks
 from coordq.work.audit import checks
-from coordq.work.audit.checks import AuditFinding, ExpectedEntries, PagedCount, Suspect
+from coordq.work.audit.checks import AuditReport, ExpectedEntries, PagedCount, Suspect
 
+T = TypeVar("T")
 PAGE: Final = 500
 READY_MAX: Final = 100_000
 """Ready tasks kept in memory until the ready lists are read: about 12 MB."""
@@ -31,99 +32,109 @@ TRIES: Final = 2
 """How often a large queue is counted when it changes meanwhile."""
 
 
-@dataclass(slots=True)
-class AuditReport:
-    """What an audit has found so far."""
-
-    tasks: int = 0
-    """Records that were read."""
-    suspects: int = 0
-    findings: list[AuditFinding] = field(default_factory=list)
-    unsettled: list[str] = field(default_factory=list)
-    """Queues that are too large for one call, and change too often for several."""
-
-
-@dataclass(slots=True)
 class Audit:
-    """One audit of one shard. Run `plan`; `report` grows with it."""
+    """One audit of one shard. `report` grows while it runs.
 
-    namespace: str
-    shard: int
-    dry_run: bool = False
-    """Reports what is wrong and changes nothing."""
-    epoch: int | None = None
-    report: AuditReport = field(default_factory=AuditReport)
+    Args:
+        engine: The namespace.
+        shard: The shard to audit.
+        dry_run: Reports what is wrong and changes nothing.
+        epoch: The epoch of the leader that audits, if a leader does.
+        after_step: Is called with the report after each call to Redis, and may pause the audit.
 
-    @property
-    def root(self) -> str:
-        """The prefix of the shard's keys."""
-        return keys.root(self.namespace, self.shard)
+    """
 
-    def plan(self) -> Operation[AuditReport]:
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        shard: int = 0,
+        *,
+        dry_run: bool = False,
+        epoch: int | None = None,
+        after_step: Callable[[AuditReport], Awaitable[object]] | None = None,
+    ) -> None:
+        self._engine = engine
+        self._after_step = after_step
+        self.shard = shard
+        self.root = keys.root(engine.namespace, shard)
+        self.dry_run = dry_run
+        self.epoch = epoch
+        self.report = AuditReport()
+
+    async def run(self) -> AuditReport:
         """Audits everything once. Raises StaleEpoch when another leader has taken over."""
-        listed: list[bytes] = yield self._command("SMEMBERS", keys.queues(self.root))
+        listed: list[bytes] = await self._command("SMEMBERS", keys.queues(self.root))
         queues = {name.decode(errors="replace") for name in listed}
-        dependencies = DependencyAudit(self.root, self.shard)
-        yield from self._repair((yield from dependencies.begin()))
-        yield from self._check_keys(queues, dependencies)
-        yield from self._check_indexes()
+        dependencies = DependencyAudit(self.root, self._command)
+        await self._repair(await dependencies.begin())
+        await self._check_keys(queues, dependencies)
+        await self._check_indexes()
         known = {finding.subject for finding in self.report.findings}
-        orphans = yield from dependencies.suspects()
-        yield from self._repair([one for one in orphans if one[1].split(" ")[0] not in known])
-        yield from self._recount_queues(sorted(queues))
+        orphans = await dependencies.suspects()
+        await self._repair([one for one in orphans if one[1].split(" ")[0] not in known])
+        await self._recount_queues(sorted(queues))
         return self.report
 
-    def _command(self, *words: str | int) -> RedisCommand:
-        return RedisCommand(self.shard, words)
+    async def _command(self, *words: str | int) -> Any:
+        return await self._step(self._engine.execute(self.shard, *words))
 
-    def _repair(self, suspects: Sequence[Suspect], *, size: int = PAGE) -> Operation[None]:
+    async def _call(self, call: Call[T]) -> T:
+        return await self._step(self._engine.run(call))
+
+    async def _step(self, pending: Awaitable[T]) -> T:
+        reply = await pending
+        if self._after_step is not None:
+            await self._after_step(self.report)
+        return reply
+
+    async def _repair(self, suspects: Sequence[Suspect], *, size: int = PAGE) -> None:
         """Lets a Lua script check suspects again, and repair them."""
         self.report.suspects += len(suspects)
         for some in chunks(suspects, size):
-            found = yield checks.repair_inconsistency(
-                self.shard, some, epoch=self.epoch, dry_run=self.dry_run
+            found = await self._call(
+                checks.repair_inconsistency(
+                    self.shard, some, epoch=self.epoch, dry_run=self.dry_run
+                )
             )
             self.report.findings += found
 
-    def _records(self, ids: Sequence[str]) -> Operation[list[bytes | None]]:
+    async def _records(self, ids: Sequence[str]) -> list[bytes | None]:
         if not ids:
             return []
-        return (yield self._command("MGET", *(keys.task(self.root, one) for one in ids)))  # type: ignore[no-any-return]
+        return await self._command("MGET", *(keys.task(self.root, one) for one in ids))  # type: ignore[no-any-return]
 
     # -- records -------------------------------------------------------------------------------
 
-    def _check_keys(self, queues: set[str], dependencies: DependencyAudit) -> Operation[None]:
+    async def _check_keys(self, queues: set[str], dependencies: DependencyAudit) -> None:
         """Reads all keys of the shard. Adds the queues that it meets to `queues`."""
-        members = yield self._command("SMEMBERS", keys.routes(self.root))
+        members = await self._command("SMEMBERS", keys.routes(self.root))
         routes = frozenset(member.decode(errors="replace") for member in members)
         ready: dict[str, str] = {}
         cursor = "0"
         while True:
             words = ("SCAN", cursor, "MATCH", f"{self.root}*", "COUNT", PAGE)
-            after, names = yield self._command(*words)
+            after, names = await self._command(*words)
             page = checks.sort_keys(self.root, names)
             unlisted = [name for name in page.indexes.pop("queue", ()) if name not in queues]
             queues.update(unlisted)
-            yield from self._repair([("queue", name) for name in unlisted])
-            yield from self._check_other_keys(page.indexes)
-            yield from self._repair(
-                (yield from dependencies.lists(page.indexes.get("children", ())))
-            )
+            await self._repair([("queue", name) for name in unlisted])
+            await self._check_other_keys(page.indexes)
+            await self._repair(await dependencies.lists(page.indexes.get("children", ())))
             for ids in chunks(page.tasks):
-                records = yield from self._records(ids)
+                records = await self._records(ids)
                 dependencies.read(ids, records)
                 expected = checks.read_records(self.root, ids, records, routes=routes)
                 self.report.tasks += len(ids)
                 ready |= expected.ready
-                yield from self._check_records(expected)
+                await self._check_records(expected)
             cursor = after.decode()
             if cursor == "0" or len(ready) >= READY_MAX:
-                yield from self._check_ready_lists(ready)
+                await self._check_ready_lists(ready)
                 ready = {}
             if cursor == "0":
                 return
 
-    def _check_records(self, expected: ExpectedEntries) -> Operation[None]:
+    async def _check_records(self, expected: ExpectedEntries) -> None:
         """Compares a page of records with the indexes."""
         suspects = expected.suspects
         for key, members in (
@@ -132,53 +143,53 @@ class Audit:
             (keys.dead(self.root), expected.dead),
         ):
             if members:
-                scores = yield self._command("ZMSCORE", key, *members)
+                scores = await self._command("ZMSCORE", key, *members)
                 suspects += checks.missing_entries(members, scores)
         if expected.cancels:
-            known = yield self._command("SMISMEMBER", keys.cancels(self.root), *expected.cancels)
+            known = await self._command("SMISMEMBER", keys.cancels(self.root), *expected.cancels)
             suspects += checks.missing_entries(expected.cancels, known)
         if expected.payloads:
             present = (keys.payload(self.root, one) for one in expected.payloads)
-            if (yield self._command("EXISTS", *present)) < len(expected.payloads):
+            if await self._command("EXISTS", *present) < len(expected.payloads):
                 suspects += [("task", one) for one in expected.payloads]
         if expected.fences:
-            last = yield self._command("GET", keys.fence(self.root))
+            last = await self._command("GET", keys.fence(self.root))
             suspects += checks.fences_ahead(expected.fences, last)
-        yield from self._repair(suspects)
+        await self._repair(suspects)
 
-    def _check_other_keys(self, indexes: dict[str, list[str]]) -> Operation[None]:
+    async def _check_other_keys(self, indexes: dict[str, list[str]]) -> None:
         """Checks the keys of a page that are no tasks."""
         for kind in ("line", "slot", "park"):
-            yield from self._repair([(kind, rest) for rest in indexes.get(kind, ())])
-        yield from self._check_flows(indexes.get("flow", ()))
+            await self._repair([(kind, rest) for rest in indexes.get(kind, ())])
+        await self._check_flows(indexes.get("flow", ()))
         for kind in ("payload", "saved", "need", "spawned", "needs"):
             for ids in chunks(indexes.get(kind, ())):
-                present = yield self._command("EXISTS", *(keys.task(self.root, one) for one in ids))
+                present = await self._command("EXISTS", *(keys.task(self.root, one) for one in ids))
                 if present < len(ids):
-                    yield from self._repair([(kind, one) for one in ids])
+                    await self._repair([(kind, one) for one in ids])
         for name in indexes.get("listening", ()):
-            yield from self._check_listeners(name)
+            await self._check_listeners(name)
         for digests in chunks(indexes.get("unique", ())):
             names = (keys.unique(self.root, digest) for digest in digests)
-            holders = yield self._command("MGET", *names)
-            records = yield from self._records(
+            holders = await self._command("MGET", *names)
+            records = await self._records(
                 [(one or b"-").decode(errors="replace") for one in holders]
             )
-            yield from self._repair(checks.ended_holders(digests, records))
+            await self._repair(checks.ended_holders(digests, records))
 
-    def _check_listeners(self, name: str) -> Operation[None]:
+    async def _check_listeners(self, name: str) -> None:
         """Checks whether tasks that are listed for a signal wait for it."""
         cursor = "0"
         while True:
             words = ("ZSCAN", keys.signal_waiters(self.root, name), cursor, "COUNT", PAGE)
-            after, flat = yield self._command(*words)
+            after, flat = await self._command(*words)
             who = [one.decode(errors="replace") for one in flat[::2]]
-            yield from self._repair([("listening", f"{one} {name}") for one in who])
+            await self._repair([("listening", f"{one} {name}") for one in who])
             cursor = after.decode()
             if cursor == "0":
                 return
 
-    def _check_ready_lists(self, ready: dict[str, str]) -> Operation[None]:
+    async def _check_ready_lists(self, ready: dict[str, str]) -> None:
         """Finds ready tasks in no ready list.
 
         It reads from the end, because claims take from the start.
@@ -188,16 +199,16 @@ class Audit:
             last = -1
             while True:
                 words = ("LRANGE", key, last - LIST_PAGE + 1, last)
-                entries = yield self._command(*words)
+                entries = await self._command(*words)
                 unseen.difference_update(entry[:22].decode(errors="replace") for entry in entries)
                 if len(entries) < LIST_PAGE or not unseen:
                     break
                 last -= LIST_PAGE
-        yield from self._repair([("standing", one) for one in sorted(unseen)], size=SLOW_PAGE)
+        await self._repair([("standing", one) for one in sorted(unseen)], size=SLOW_PAGE)
 
     # -- indexes -------------------------------------------------------------------------------
 
-    def _check_indexes(self) -> Operation[None]:
+    async def _check_indexes(self) -> None:
         """Compares each entry of the indexes with its task."""
         for kind, key in (
             ("lease", keys.lease(self.root)),
@@ -209,74 +220,76 @@ class Audit:
             scan = "SSCAN" if kind == "cancel" else "ZSCAN"
             cursor = "0"
             while True:
-                after, flat = yield self._command(scan, key, cursor, "COUNT", PAGE)
+                after, flat = await self._command(scan, key, cursor, "COUNT", PAGE)
                 step = 1 if kind == "cancel" else 2
                 members = [one.decode(errors="replace") for one in flat[::step]]
                 for some in chunks(members):
-                    records = yield from self._records([_id_in(kind, one) for one in some])
-                    yield from self._repair(checks.wrong_entries(kind, some, records))
+                    records = await self._records([_id_in(kind, one) for one in some])
+                    await self._repair(checks.wrong_entries(kind, some, records))
                 cursor = after.decode()
                 if cursor == "0":
                     break
 
     # -- counters ------------------------------------------------------------------------------
 
-    def _recount_queues(self, queues: Sequence[str]) -> Operation[None]:
+    async def _recount_queues(self, queues: Sequence[str]) -> None:
         """Recounts the queues, but not if a dry run found errors on which the counts depend."""
         if self.dry_run and self.report.findings:
             return
         for some in chunks(queues, 100):
-            counted = yield checks.recount_queue(
-                self.shard, some, epoch=self.epoch, dry_run=self.dry_run
+            counted = await self._call(
+                checks.recount_queue(self.shard, some, epoch=self.epoch, dry_run=self.dry_run)
             )
             self.report.findings += counted.findings
             for name in counted.large:
-                yield from self._recount_large(name, alone=len(some) == 1)
+                await self._recount_large(name, alone=len(some) == 1)
 
-    def _recount_large(self, queue: str, *, alone: bool) -> Operation[None]:
+    async def _recount_large(self, queue: str, *, alone: bool) -> None:
         """Recounts a queue that was too large to share a call, or for any single call."""
         if not alone:
-            counted = yield checks.recount_queue(
-                self.shard, [queue], epoch=self.epoch, dry_run=self.dry_run
+            counted = await self._call(
+                checks.recount_queue(self.shard, [queue], epoch=self.epoch, dry_run=self.dry_run)
             )
             self.report.findings += counted.findings
             if not counted.large:
                 return
         for _ in range(TRIES):
-            token, sums = yield from self._count_pages(queue)
+            token, sums = await self._count_pages(queue)
             if not token:
                 continue
-            found = yield checks.set_queue_counters(
-                self.shard, queue, token, sums, epoch=self.epoch, dry_run=self.dry_run
+            found = await self._call(
+                checks.set_queue_counters(
+                    self.shard, queue, token, sums, epoch=self.epoch, dry_run=self.dry_run
+                )
             )
             if found is not None:
                 self.report.findings += found
                 return
         self.report.unsettled.append(queue)
 
-    def _check_flows(self, flows: Sequence[str]) -> Operation[None]:
+    async def _check_flows(self, flows: Sequence[str]) -> None:
         """Checks the counters of flows."""
-        yield from self._repair([("flow", one) for one in flows], size=SLOW_PAGE)
+        await self._repair([("flow", one) for one in flows], size=SLOW_PAGE)
         for one in flows:
-            if (yield self._command("LLEN", keys.flow_ids(self.root, one))) > checks.COUNTED_MAX:
-                yield from self._count_large_flow(one)
+            if await self._command("LLEN", keys.flow_ids(self.root, one)) > checks.COUNTED_MAX:
+                await self._count_large_flow(one)
 
-    def _count_large_flow(self, flow: str) -> Operation[None]:
+    async def _count_large_flow(self, flow: str) -> None:
         """Counts a flow that is too large for one call, unless it keeps changing."""
         for _ in range(TRIES):
             token, start, left = "", "0", 0
             while start:
-                page = yield checks.count_unfinished_page(self.shard, flow, start)
+                page = await self._call(checks.count_unfinished_page(self.shard, flow, start))
                 if not page.token:
                     return
                 if page.token != (token or page.token):
                     break
                 token, start, left = page.token, page.after, left + page.unfinished
             else:
-                yield from self._repair([("left", f"{flow} {token} {left}")])
+                await self._repair([("left", f"{flow} {token} {left}")])
                 return
 
-    def _count_pages(self, queue: str) -> Operation[tuple[str, dict[str, int]]]:
+    async def _count_pages(self, queue: str) -> tuple[str, dict[str, int]]:
         """Counts a queue page by page. Returns the token of its state, and the sums.
 
         The token is "" if the queue changed meanwhile.
@@ -293,16 +306,18 @@ class Audit:
             where, line = places.pop()
             start = "0"
             while start:
-                page = yield checks.count_queue_page(self.shard, queue, where, line, start)
+                page = await self._call(
+                    checks.count_queue_page(self.shard, queue, where, line, start)
+                )
                 if page.token != (first or page.token):
                     return "", {}
                 sums[where].add(page)
                 start = page.after
                 if not first:
                     first = page.token
-                    lines = yield from self._ready_lists(queue)
+                    lines = await self._ready_lists(queue)
                     places += [("line", one) for one in lines]
-                    slots = yield self._command("SMEMBERS", keys.limits_with_waiting(self.root))
+                    slots = await self._command("SMEMBERS", keys.limits_with_waiting(self.root))
                     places += [("park", one.decode(errors="replace")) for one in slots]
         return first, {
             "ready": sums["line"].count + sums["park"].count,
@@ -311,13 +326,13 @@ class Audit:
             "bytes": sums["line"].size + sums["park"].size + sums["due"].size,
         }
 
-    def _ready_lists(self, queue: str) -> Operation[list[str]]:
+    async def _ready_lists(self, queue: str) -> list[str]:
         """Returns the ready lists of a queue; a fair one has a list for each tenant."""
         lines: list[str] = []
-        heads = yield self._command("ZRANGE", keys.ready_index(self.root, queue), 0, -1)
+        heads = await self._command("ZRANGE", keys.ready_index(self.root, queue), 0, -1)
         for line in (one.decode(errors="replace") for one in heads):
             if line.endswith("~"):
-                tenants = yield self._command("ZRANGE", keys.fair(self.root, queue, line), 0, -1)
+                tenants = await self._command("ZRANGE", keys.fair(self.root, queue, line), 0, -1)
                 lines += [line + tenant.decode(errors="replace") for tenant in tenants]
             else:
                 lines.append(line)
@@ -327,25 +342,3 @@ class Audit:
 def _id_in(kind: str, member: str) -> str:
     """Returns the id of the task in an entry."""
     return member[-22:] if kind == "due" else member[:22]
-
-
-def run(engine: Engine, *, dry_run: bool, shard: int = 0) -> Iterator[AuditReport]:
-    """Audits a shard at once. Yields the report after each step; the last one is complete.
-
-    Raises RedisUnreachable, ReadOnly.
-    """
-    work = Audit(engine.namespace, shard, dry_run)
-    plan = work.plan()
-    answer: Any = None
-    while True:
-        try:
-            step = plan.send(answer)
-        except StopIteration:
-            yield work.report
-            return
-        if isinstance(step, Call):
-            answer = engine.run(step)
-        else:
-            assert isinstance(step, RedisCommand)
-            answer = engine.execute(step.shard, *step.words)
-        yield work.report

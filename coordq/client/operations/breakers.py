@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
 from dataclasses import dataclass
 from threading import Lock
 from typing import Any, Final
 
-from coordq.client.operations.operation import Operation
-from coordq.errors import BreakerNotFound, BreakerOpen, BulkheadFull, InvalidBreaker
-from coordq.fleet import own_changes
-from coordq.fleet.breaker import store
+from coordq.errors import BreakerOpen, BulkheadFull, InvalidBreaker
 from coordq.fleet.breaker.bulkhead import check_limit
 from coordq.fleet.breaker.local_state import LocalBreakerState
 from coordq.fleet.breaker.retry_budget import RetryBudget
-from coordq.fleet.breaker.store import BreakerView
-from coordq.fleet.breaker.thresholds import check_subject, make_thresholds
+from coordq.fleet.breaker.thresholds import check_subject
 from coordq.number_validation import is_number, is_whole
 
 RETRIES_MAX: Final = 100
@@ -99,58 +94,3 @@ def pause_s(delay: float, attempt: int) -> float:
 
 
 # -- look and change -------------------------------------------------------------------------------
-
-
-def list_breakers() -> Operation[tuple[BreakerView, ...]]:
-    """Reads all breakers."""
-    found: tuple[BreakerView, ...] = yield store.get_breakers()
-    return found
-
-
-def states(subjects: Sequence[str]) -> Operation[dict[str, str]]:
-    """Reads the state that a caller would meet now, by subject.
-
-    A state that an operator has forced counts. A breaker that was open for long enough is
-    half-open: it waits for a probe, and callers that skipped it would skip it forever.
-    """
-    if not subjects:
-        return {}
-    found: tuple[BreakerView, ...] = yield store.get_breakers(*subjects)
-    return {one.subject: one.forced or _due(one) for one in found}
-
-
-def _due(view: BreakerView) -> str:
-    return "half-open" if view.state == "open" and not view.wait_ms else view.state
-
-
-def get(subject: str) -> Operation[BreakerView]:
-    """Reads one breaker. Raises BreakerNotFound."""
-    (view,) = yield store.get_breakers(subject)
-    if not view.known:
-        found = yield from list_breakers()
-        names = ", ".join(one.subject for one in found[:20]) or "none yet"
-        raise BreakerNotFound(
-            f"There is no breaker for {subject!r}; there are: {names}.", subject=subject
-        )
-    seen: BreakerView = view
-    return seen
-
-
-def set_thresholds(subject: str, given: dict[str, Any] | None) -> Operation[BreakerView]:
-    """Gives a breaker its own thresholds, or with None the default ones."""
-    with own_changes.BREAKERS.changing():
-        yield store.set_thresholds(subject, None if given is None else make_thresholds(**given))
-    (view,) = yield store.get_breakers(subject)
-    seen: BreakerView = view
-    return seen
-
-
-def force(subject: str, what: str, *, by: str, reason: str) -> Operation[BreakerView]:
-    """Opens or closes a breaker, or lets it follow its calls again."""
-    if what == "reset":
-        yield from get(subject)
-    with own_changes.BREAKERS.changing():
-        yield store.override(subject, what, by=by, reason=reason)
-    (view,) = yield store.get_breakers(subject)
-    seen: BreakerView = view
-    return seen

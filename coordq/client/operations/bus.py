@@ -1,238 +1,151 @@
 """Operations on the bus of more than one step, shared by both clients."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final
+import math
+from collections.abc import Sequence
+from typing import Any, Final
 from uuid import uuid4
 
-from coordq.bus import channel_capacity, consumer_group, queries
-from coordq.bus import dead_letters as bus_dead_letters
-from coordq.bus.channel import check_channel, check_group, shard_of_channel
-from coordq.bus.cleanup import BusCleanupPage, cleanup
+from coordq.blocking_waits import current_message_claim, waiting
+from coordq.bus import consumer_group, queries
+from coordq.bus.channel import check_group
+from coordq.bus.cleanup import cleanup
 from coordq.bus.consumer_group import ConsumerGroup
-from coordq.bus.dead_letters import DeadMessage
-from coordq.bus.delivery_report import (
-    DeliveryLogLine,
-    DeliveryReport,
-    GroupDelivery,
-    get_open_deliveries,
-    search_delivery_log,
-)
-from coordq.bus.queries import ChannelView, GroupView
-from coordq.client.operations.operation import Operation, chunks
-from coordq.engine.call import Call
-from coordq.errors import (
-    ChannelNotFound,
-    DeliveryIncomplete,
-    GroupNotFound,
-    InvalidMessage,
-    MessageNotFound,
-)
-from coordq.ids import is_id, shard_of
-from coordq.number_validation import whole
+from coordq.bus.message import OutgoingMessage
+from coordq.bus.publish import LOOP, ONCE, PublishReply, find_channel_cycle, publish
+from coordq.bus.queries import GroupView
+from coordq.client.operations.publish import OverflowPolicy, PublishResult, batches, results
+from coordq.clock import monotonic
+from coordq.engine import bus_keys, keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S, blocking
+from coordq.errors import GroupNotFound, RedisUnreachable, Refused
+from coordq.hops import channels_passed
 
 CLEANUP_PAGES_MAX: Final = 50
 """Pages that are cleaned up at once; the leading supervisor does the rest."""
-NAMED_MAX: Final = 10
-"""How many groups an error message lists at most."""
 
 
-def add_group(shards: int, group: ConsumerGroup, *, only_new: bool = False) -> Operation[None]:
+async def add_group(engine: AsyncEngine, group: ConsumerGroup, *, only_new: bool = False) -> None:
     """Creates or changes a consumer group on all shards."""
-    for shard in range(shards):
-        yield consumer_group.subscribe(shard, group, only_new=only_new)
+    for shard in range(engine.shards):
+        await engine.run(consumer_group.subscribe(shard, group, only_new=only_new))
 
 
-def delete_group(shards: int, name: str) -> Operation[None]:
+async def delete_group(engine: AsyncEngine, name: str) -> None:
     """Deletes a consumer group and the messages that wait for it. Raises GroupNotFound."""
     check_group(name)
     known = False
-    for shard in range(shards):
-        known = (yield consumer_group.unsubscribe(shard, name)) or known
-    for shard in range(shards if known else 0):
+    for shard in range(engine.shards):
+        known = await engine.run(consumer_group.unsubscribe(shard, name)) or known
+    for shard in range(engine.shards if known else 0):
         cursor, pages = "c0", 0
         while cursor and pages < CLEANUP_PAGES_MAX:
-            swept: BusCleanupPage = yield cleanup(shard, cursor)
+            swept = await engine.run(cleanup(shard, cursor))
             cursor, pages = swept.cursor, pages + 1
     if not known:
         raise GroupNotFound(f"There is no group {name!r}: `coordq bus groups` lists them.")
 
 
-def set_channel_capacity(
-    shards: int, channel: str, entries: int, max_bytes: int
-) -> Operation[None]:
-    """Sets the capacity of a channel, or of all that match a pattern, on all shards."""
-    for shard in range(shards):
-        yield channel_capacity.set_channel_capacity(
-            shard, channel, entries=entries, max_bytes=max_bytes
-        )
-
-
-def channel_capacities() -> Operation[list[channel_capacity.ChannelCapacity]]:
-    """Reads all capacities that were set. Each shard knows them."""
-    found: list[channel_capacity.ChannelCapacity] = yield channel_capacity.get_channel_capacities(0)
-    return found
-
-
-def channel(shards: int, name: str) -> Operation[ChannelView]:
-    """Reads one channel. Raises ChannelNotFound."""
-    shard = shard_of_channel(check_channel(name), shards)
-    found: list[ChannelView] = yield queries.list_channels(shard, name)
-    if not found:
-        raise ChannelNotFound(
-            f"Channel {name!r} has no messages and had none lately: see `coordq bus list`."
-        )
-    return found[0]
-
-
-def channels(shards: int, limit: int) -> Operation[list[ChannelView]]:
-    """Reads channels, the most recently used first."""
-    whole("limit", limit)
-    found: list[ChannelView] = []
-    for shard in range(shards):
-        offset = 0
-        while offset < limit:
-            page: list[ChannelView] = yield queries.list_channels(
-                shard, offset=offset, limit=min(500, limit)
-            )
-            found += page
-            offset += len(page)
-            if len(page) < min(500, limit):
-                break
-    found.sort(key=lambda view: (-view.used_ms, view.name))
-    return found[:limit]
-
-
-def groups(shards: int, name: str = "") -> Operation[list[GroupView]]:
+async def groups(
+    engine: AsyncEngine, name: str = "", *, first_shard_only: bool = False
+) -> list[GroupView]:
     """Reads all consumer groups, or one, summed over all shards, by name."""
     found: list[GroupView] = []
-    for shard in range(shards):
+    for shard in range(1 if first_shard_only else engine.shards):
         cursor = "0"
         while True:
             page: list[GroupView]
-            cursor, page = yield queries.get_groups(shard, name, cursor=cursor)
+            cursor, page = await engine.run(queries.get_groups(shard, name, cursor=cursor))
             found += page
             if cursor == "0":
                 break
     return queries.merge_groups(found)
 
 
-def group(shards: int, name: str) -> Operation[GroupView]:
+async def group(engine: AsyncEngine, name: str, *, first_shard_only: bool = False) -> GroupView:
     """Reads one consumer group. Raises GroupNotFound."""
-    found = yield from groups(shards, check_group(name))
+    found = await groups(engine, check_group(name), first_shard_only=first_shard_only)
     if not found:
         raise GroupNotFound(f"There is no group {name!r}: `coordq bus groups` lists them.")
     return found[0]
 
 
-def delivery(shards: int, message_id: str) -> Operation[DeliveryReport]:
-    """Reads what became of a message. Raises InvalidMessage, MessageNotFound."""
-    if not isinstance(message_id, str) or not is_id(message_id):
-        raise InvalidMessage(f"{message_id!r:.60} is not an id: give `publish(...).id`.")
-    for offset in range(shards):  # an id that the publisher chose may name another shard
-        shard = (shard_of(message_id) + offset) % shards
-        lines = yield from _read_delivery_log(shard, message_id)
-        while lines:
-            states = yield from _group_deliveries(shard, lines)
-            # A group that has given it up meanwhile looks as if it had acknowledged it.
-            before, lines = lines, (yield from _read_delivery_log(shard, message_id))
-            if lines == before:
-                return DeliveryReport(message_id, lines[-1].place[1:], states)
-    raise MessageNotFound(
-        f"There is no record of message {message_id}. Check the id: a shard remembers about its "
-        "last 50,000 messages for a day, but no turns of sessions, and none without receivers.",
-        id=message_id,
-    )
+async def publish_messages(
+    engine: AsyncEngine, messages: Sequence[OutgoingMessage], policy: OverflowPolicy
+) -> list[PublishResult]:
+    """Publishes messages in order, and waits for room as the policy says.
+
+    Raises AgentNotFound, ChannelFull, both after all other messages were published.
+    """
+    replies: dict[int, PublishReply] = {}
+    for shard, places in batches(messages, engine.shards):
+        replies |= await _publish_batch(engine, shard, messages, places, policy)
+    return results(messages, [replies[at] for at in range(len(messages))], policy)
 
 
-def _read_delivery_log(shard: int, message_id: str) -> Operation[list[DeliveryLogLine]]:
-    """Reads all lines about a message, the newest first; none if the first one has expired."""
-    cursor, lines = "+", list[DeliveryLogLine]()
-    while cursor:
-        cursor, page = yield search_delivery_log(shard, message_id, cursor)
-        lines += page
-    return lines if lines and lines[-1].what == "published" else []
+async def _publish_batch(
+    engine: AsyncEngine,
+    shard: int,
+    messages: Sequence[OutgoingMessage],
+    places: list[int],
+    policy: OverflowPolicy,
+) -> dict[int, PublishReply]:
+    deadline = math.inf if policy.wait_s is None else monotonic() + policy.wait_s
+    replies: dict[int, PublishReply] = {}
+
+    async def send(mode: str) -> None:
+        some = [messages[at] for at in places]
+        nonce = f"{ONCE}{some[0].id}:{some[0].channel}" if policy.once else uuid4().hex
+        if policy.owner:
+            nonce += f" {policy.owner}"
+        done = await engine.run(publish(shard, some, mode=mode, nonce=nonce))
+        replies.update(zip(places, done, strict=True))
+        places[:] = [at for at in places if replies[at].full]
+
+    await send(policy.mode)
+    if not places or policy.mode != "wait":
+        return replies
+    mode = LOOP if _is_feedback_loop({messages[at].channel for at in places}) else policy.mode
+    if mode == LOOP:
+        await send(mode)
+    if places:
+        with waiting():
+            while places and (left_s := deadline - monotonic()) > 0:
+                if mode != LOOP and await _waits_in_cycle(engine, messages[places[0]].channel):
+                    mode = LOOP
+                else:
+                    await _wait_for_room(engine, shard, messages[places[0]], left_s)
+                await send(mode)
+    return replies
 
 
-def _group_deliveries(
-    shard: int, lines: Sequence[DeliveryLogLine]
-) -> Operation[tuple[GroupDelivery, ...]]:
-    """Reads the state in each group, by the newest line that names the group."""
-    states: dict[str, GroupDelivery] = {}
-    for line in lines:
-        names = [name for name in line.groups.split(",") if name not in states]
-        if line.what in {"dead", "dropped"}:
-            states |= {name: GroupDelivery(name, line.what, reason=line.reason) for name in names}
-            continue
-        states |= {name: GroupDelivery(name, "acknowledged") for name in names}
-        for some in chunks(names):
-            found = yield get_open_deliveries(shard, line.place, line.entry_id, some)
-            states |= {each.group: each for each in found}
-    return tuple(states[name] for name in sorted(lines[-1].groups.split(",")))
+def _is_feedback_loop(channels: set[str]) -> bool:
+    """Whether the caller handles a message that came through one of these channels.
+
+    Then the room that it would wait for may be taken by messages that wait for the caller.
+    """
+    claim = current_message_claim()
+    return claim is not None and not channels.isdisjoint(channels_passed(claim.message))
 
 
-def check_delivered(report: DeliveryReport) -> None:
-    """Raises DeliveryIncomplete unless all groups have acknowledged a message."""
-    missing = [f"{one.group} ({one.state})" for one in report.groups if one.state != "acknowledged"]
-    if missing:
-        more = f" and {len(missing) - NAMED_MAX} more" if len(missing) > NAMED_MAX else ""
-        raise DeliveryIncomplete(
-            f"Message {report.id} was published, but not acknowledged by "
-            f"{', '.join(missing[:NAMED_MAX])}{more}: see `coordq bus delivery {report.id}`.",
-            id=report.id,
-            missing=list(report.missing),
-        )
+async def _waits_in_cycle(engine: AsyncEngine, channel: str) -> bool:
+    """Whether the listeners of a full channel wait for the room that the caller's message takes."""
+    if (claim := current_message_claim()) is None:
+        return False
+    try:
+        found = await engine.run(find_channel_cycle(claim.message.channel, channel))
+    except (Refused, RedisUnreachable):
+        return False  # there may be room all the same
+    return found
 
 
-def dead_letters(shards: int, group: str, channel: str, limit: int) -> Operation[list[DeadMessage]]:
-    """Reads dead letters, newest first."""
-    whole("limit", limit)
-    found: list[DeadMessage] = []
-    for shard in range(shards):
-        before, kept = "+", 0
-        while kept < limit:
-            page: list[DeadMessage] = yield bus_dead_letters.list_dead_letters(
-                shard, before, limit=bus_dead_letters.PAGE_MAX
-            )
-            fit = [
-                letter
-                for letter in page
-                if group in {"", letter.group} and channel in {"", letter.channel}
-            ]
-            found += fit
-            kept += len(fit)
-            if len(page) < bus_dead_letters.PAGE_MAX:
-                break
-            before = page[-1].id.partition("/")[2]
-    found.sort(key=lambda letter: -letter.at_ms)
-    return found[:limit]
-
-
-def _all_of(
-    shards: int, ids: Sequence[str], make: Callable[[int, Sequence[str]], Call[int]]
-) -> Operation[int]:
-    done = 0
-    for shard, entries in bus_dead_letters.by_shard(ids, shards).items():
-        for page in chunks(entries):
-            amount: int = yield make(shard, page)
-            done += amount
-    return done
-
-
-def requeue_dead_letters(shards: int, ids: Sequence[str]) -> Operation[int]:
-    """Delivers dead letters again. Returns their number."""
-    return (
-        yield from _all_of(
-            shards,
-            ids,
-            lambda shard, page: bus_dead_letters.requeue_dead_letters(
-                shard, page, nonce=uuid4().hex
-            ),
-        )
-    )
-
-
-def purge_dead_letters(shards: int, ids: Sequence[str]) -> Operation[int]:
-    """Deletes dead letters. Returns their number."""
-    return (yield from _all_of(shards, ids, bus_dead_letters.purge_dead_letters))
+async def _wait_for_room(
+    engine: AsyncEngine, shard: int, message: OutgoingMessage, left_s: float
+) -> Any:
+    space = bus_keys.space(keys.root(engine.namespace, shard), message.lane + message.channel)
+    block_s = min(left_s, BLOCK_S)
+    return await engine.execute(shard, "BLPOP", space, blocking(block_s), timeout_s=block_s)

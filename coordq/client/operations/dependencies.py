@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from coordq.client.operations.operation import Operation
 from coordq.client.task_builder import Item, TaskBuilder, split_item
 from coordq.engine.call import Call
 from coordq.engine.replication import replicated
-from coordq.errors import InvalidOption, RedisUnreachable
-from coordq.ids import is_id, shard_of
+from coordq.errors import InvalidOption
+from coordq.ids import is_id
 from coordq.work.enqueue import EnqueueResult, TaskRequest
 from coordq.work.flow.plan import Edge
 from coordq.work.flow.store import add_dependent_task
 from coordq.work.options import to_seconds
-from coordq.work.queries import get_task
-from coordq.work.shards.outbox import flush_outbox
 from coordq.work.shards.placement import check_shards_exist
 
 OPTION: Final = "depends_on"
@@ -61,23 +57,6 @@ def after_many(
 def with_ids(options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the options with `depends_on` as a list of ids. Raises InvalidOption."""
     return {**options, OPTION: _ids(options[OPTION])}
-
-
-def check_remote(calls: Sequence[Call[Any]], parents: Sequence[str]) -> Operation[None]:
-    """Raises TaskNotFound for a missing task of another shard, which the calls cannot see."""
-    shards = {call.shard for call in calls}
-    for one in parents:
-        if shards - {shard_of(one)}:
-            yield get_task(one)
-
-
-def register_remote(calls: Sequence[Call[Any]], parents: Sequence[str]) -> Operation[None]:
-    """Tells other shards of the new tasks now: a parent may expire before a worker does it."""
-    for shard in {call.shard for call in calls}:
-        for other in set(map(shard_of, parents)) - {shard}:
-            with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
-                yield from flush_outbox(shard, other)
-                yield from flush_outbox(other, shard)
 
 
 def _call(request: TaskRequest, parents: list[str], delay_ms: int) -> Call[EnqueueResult]:

@@ -1,17 +1,19 @@
 """Explains why a task is not running, for both clients."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
 
 from coordq import clock
+from coordq.client.async_api.limits import list_limits
+from coordq.client.async_api.queues import read_stats
 from coordq.client.claims.external_agents import active_claimants
-from coordq.client.operations.flow_lookup import get
-from coordq.client.operations.limits import list_limits
-from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.operations.queues import read_stats
+from coordq.client.operations.flow_lookup import get_flow_view
 from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import FlowNotFound, TaskNotFound
 from coordq.fleet.read_only import parse_read_only
 from coordq.ids import shard_of
@@ -24,35 +26,35 @@ from coordq.work.limits.store import LimitWait
 from coordq.work.task import Task, TaskState, read_task
 
 
-def explain_task(namespace: str, shards: int, task_id: str) -> Operation[str]:
+async def explain_task(engine: AsyncEngine, task_id: str) -> str:
     """Explains in a sentence why a task is not running. Raises TaskNotFound, UnrecognizedData."""
     try:
-        details: queries.TaskDetails = yield queries.get_task(task_id)
+        details = await engine.run(queries.get_task(task_id))
     except TaskNotFound:
         with suppress(FlowNotFound):
-            return (yield from _explain_flow(namespace, shards, task_id))
+            return await _explain_flow(engine, task_id)
         raise
     if details.task.state is TaskState.WAITING:
-        return (yield from _waiting(namespace, details.task))
+        return await _waiting(engine, details.task)
     if details.task.state is TaskState.SUSPENDED:
-        (fields,) = yield get_checkpoints(shard_of(task_id), [task_id])
+        (fields,) = await engine.run(get_checkpoints(shard_of(task_id), [task_id]))
         return explain_suspended(details.task, fields, now_ms=clock.redis_now_ms())
-    if shards > 1 and (wait := details.limit_wait):
-        wait = yield from _among_all_shards(namespace, shards, shard_of(task_id), wait)
+    if engine.shards > 1 and (wait := details.limit_wait):
+        wait = await _among_all_shards(engine, shard_of(task_id), wait)
         details = replace(details, limit_wait=wait)
-    seen = yield from read_stats(shards)
+    seen = await read_stats(engine)
     shard = shard_of(task_id)
-    stopped: bytes | None = yield RedisCommand(
-        shard, ("GET", keys.read_only(keys.root(namespace, shard)))
+    stopped: bytes | None = await engine.execute(
+        shard, "GET", keys.read_only(keys.root(engine.namespace, shard))
     )
     is_ready = details.task.state is TaskState.READY
-    claimants = (yield from active_claimants(namespace, shards)) if is_ready else set()
+    claimants = await active_claimants(engine) if is_ready else set()
     return explain(details, seen.workers, claimants=claimants, stopped=parse_read_only(stopped))
 
 
-def _explain_flow(namespace: str, shards: int, flow_id: str) -> Operation[str]:
+async def _explain_flow(engine: AsyncEngine, flow_id: str) -> str:
     """Names the cause of a flow's end, or explains the step that has been unchanged longest."""
-    view = yield from get(flow_id, steps=True)
+    view = await get_flow_view(engine, flow_id, steps=True)
     if view.state == TaskState.SUCCEEDED:
         return f"Flow {view.name!r} has succeeded."
     if view.ended:
@@ -65,37 +67,38 @@ def _explain_flow(namespace: str, shards: int, flow_id: str) -> Operation[str]:
     if not active:
         return f"Flow {view.name!r} is {view.state}. See `coordq flow show {view.id}`."
     oldest = min(active, key=lambda one: one.since_ms)
-    reason = yield from explain_task(namespace, shards, oldest.id)
+    reason = await explain_task(engine, oldest.id)
     return f"Flow {view.name!r} waits for its step {oldest.key}: {reason}"
 
 
-def _among_all_shards(
-    namespace: str, shards: int, own: int, wait: LimitWait
-) -> Operation[LimitWait]:
+async def _among_all_shards(engine: AsyncEngine, own: int, wait: LimitWait) -> LimitWait:
     """Adds the state of the limit, and the tasks of other shards that are before this one."""
     slot, position = wait.view.slot, wait.position
-    (view,) = yield from list_limits(shards, encode_limit_name(slot))
-    lists = [keys.limit_waiting(keys.root(namespace, shard), slot) for shard in range(shards)]
-    entries = yield RedisCommand(own, ("ZRANGE", lists[own], position, position))
-    rank = (yield RedisCommand(own, ("ZSCORE", lists[own], entries[0]))) if entries else None
-    for shard in range(shards):
+    (view,) = await list_limits(engine, encode_limit_name(slot))
+    lists = [
+        keys.limit_waiting(keys.root(engine.namespace, shard), slot)
+        for shard in range(engine.shards)
+    ]
+    entries = await engine.execute(own, "ZRANGE", lists[own], position, position)
+    rank = await engine.execute(own, "ZSCORE", lists[own], entries[0]) if entries else None
+    for shard in range(engine.shards):
         if shard != own and rank is not None:
-            position += yield RedisCommand(
-                shard, ("ZCOUNT", lists[shard], "-inf", f"({float(rank):.0f}")
+            position += await engine.execute(
+                shard, "ZCOUNT", lists[shard], "-inf", f"({float(rank):.0f}"
             )
     return LimitWait(position, view)
 
 
-def _waiting(namespace: str, task: Task) -> Operation[str]:
+async def _waiting(engine: AsyncEngine, task: Task) -> str:
     """Names the tasks that a waiting task waits for; in a flow by their keys."""
     shard = shard_of(task.id)
-    key = keys.pending_parents(keys.root(namespace, shard), task.id)
-    counts: list[bytes | None] = yield RedisCommand(shard, ("HMGET", key, "left", "of"))
+    key = keys.pending_parents(keys.root(engine.namespace, shard), task.id)
+    counts: list[bytes | None] = await engine.execute(shard, "HMGET", key, "left", "of")
     left, of = (int(one or 1) for one in counts)
     if not task.spec.flow:
-        return explain_waiting(task, (yield from _behind(namespace, task)), left=left, of=of)
+        return explain_waiting(task, await _behind(engine, task), left=left, of=of)
     try:
-        view = yield from get(task.spec.flow, steps=True)
+        view = await get_flow_view(engine, task.spec.flow, steps=True)
     except FlowNotFound:
         return explain_waiting(task, (), left=left, of=of)
     if view.state == "building":
@@ -106,7 +109,7 @@ def _waiting(namespace: str, task: Task) -> Operation[str]:
     return explain_waiting(task, before, left=left, of=of)
 
 
-def _behind(namespace: str, task: Task) -> Operation[list[tuple[str, str]]]:
+async def _behind(engine: AsyncEngine, task: Task) -> list[tuple[str, str]]:
     """Returns the unfinished tasks that a task outside of flows waits for.
 
     Each is name with id, and state.
@@ -116,8 +119,8 @@ def _behind(namespace: str, task: Task) -> Operation[list[tuple[str, str]]]:
     records: dict[str, bytes | None] = {}
     for shard in set(map(shard_of, task.spec.depends_on)):
         ids = [one for one in task.spec.depends_on if shard_of(one) == shard]
-        wanted = [keys.task(keys.root(namespace, shard), one) for one in ids]
-        records |= zip(ids, (yield RedisCommand(shard, ("MGET", *wanted))), strict=True)
+        wanted = [keys.task(keys.root(engine.namespace, shard), one) for one in ids]
+        records |= zip(ids, await engine.execute(shard, "MGET", *wanted), strict=True)
     found: list[tuple[str, str]] = []
     for task_id in task.spec.depends_on:
         record = records[task_id]

@@ -1,43 +1,37 @@
 """Reads flows, for both clients and for explanations of tasks."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from dataclasses import replace
 
-from coordq.client.operations.operation import Operation
-from coordq.errors import FlowNotFound, TaskNotFound
-from coordq.ids import is_id
+from coordq.engine.async_engine import AsyncEngine
+from coordq.errors import TaskNotFound
+from coordq.work.flow import store
 from coordq.work.flow.status import queries
 from coordq.work.flow.status.cause import describe_cause
+from coordq.work.flow.status.queries import check_id
 from coordq.work.flow.status.view import EdgeView, FlowView, StepView
 from coordq.work.queries import notify_on_completion
 from coordq.work.task import TaskState
 
 
-def check_id(flow_id: object) -> str:
-    """Returns `flow_id` if it has the form of an id. Raises FlowNotFound."""
-    if isinstance(flow_id, str) and is_id(flow_id):
-        return flow_id
-    raise FlowNotFound(
-        f"{flow_id!r} is not a flow's id: ids are 22 characters of 0-9 and a-v.", id=flow_id
-    )
-
-
-def get(flow_id: str, *, steps: bool) -> Operation[FlowView]:
+async def get_flow_view(engine: AsyncEngine, flow_id: str, *, steps: bool) -> FlowView:
     """Reads a flow, with its steps or without. Raises FlowNotFound, UnrecognizedData."""
-    view: FlowView = yield queries.get_flow(check_id(flow_id))
+    view = await engine.run(queries.get_flow(check_id(flow_id)))
     if not steps:
         return view
-    return (yield from _whole(view))
+    return await _whole(engine, view)
 
 
-def _whole(view: FlowView) -> Operation[FlowView]:
+async def _whole(engine: AsyncEngine, view: FlowView) -> FlowView:
     """Adds the steps and edges of a flow, page by page."""
     found: list[StepView] = []
     edges: list[EdgeView] = []
     at, pages = 0, 1
     while at < pages:
-        page: queries.FlowGraphPage = yield queries.get_graph_page(view.id, at)
+        page = await engine.run(queries.get_graph_page(view.id, at))
         found += page.steps
         edges += page.edges
         at, pages = at + 1, page.pages
@@ -47,7 +41,16 @@ def _whole(view: FlowView) -> Operation[FlowView]:
     if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
         return whole
     try:
-        (task,) = yield notify_on_completion([step.id])
+        (task,) = await engine.run(notify_on_completion([step.id]))
     except TaskNotFound:  # it has expired since
         return whole
     return replace(whole, result=task.result)
+
+
+async def delete_flow(engine: AsyncEngine, flow_id: str) -> None:
+    """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
+    await get_flow_view(engine, flow_id, steps=False)
+    more = True
+    while more:
+        done = await engine.run(store.delete(flow_id))
+        more = done.more

@@ -1,10 +1,13 @@
 """Reads the progress of flows, for both clients."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from coordq import clock
-from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.ids import shard_of
 from coordq.progress import Progress, parse_progress
 from coordq.work.flow.status.critical_path import read_durations
@@ -12,17 +15,16 @@ from coordq.work.flow.status.progress import ACTIVE_STATES, FlowProgress, comput
 from coordq.work.flow.status.view import FlowView
 
 
-def read_flow_progress(namespace: str, seen: Operation[FlowView]) -> Operation[FlowProgress]:
+async def read_flow_progress(engine: AsyncEngine, view: FlowView) -> FlowProgress:
     """Returns how far the running tasks of a flow are, and when it is expected to end."""
-    view = yield from seen
     shard = shard_of(view.id)
-    root = keys.root(namespace, shard)
-    flat: list[bytes] = yield RedisCommand(shard, ("HGETALL", keys.task_durations(root)))
+    root = keys.root(engine.namespace, shard)
+    flat: list[bytes] = await engine.execute(shard, "HGETALL", keys.task_durations(root))
     pairs = zip(flat[::2], flat[1::2], strict=True)
     reported: dict[str, Progress | None] = {}
     for ids in chunks([step.id for step in view.steps if step.state in ACTIVE_STATES]):
         names = (keys.progress(root, task_id) for task_id in ids)
-        texts: list[bytes | None] = yield RedisCommand(shard, ("MGET", *names))
+        texts: list[bytes | None] = await engine.execute(shard, "MGET", *names)
         reported |= {
             task_id: parse_progress(text) for task_id, text in zip(ids, texts, strict=True)
         }

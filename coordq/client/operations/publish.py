@@ -2,42 +2,21 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
-from coordq.blocking_waits import current_claims, current_message_claim, waiting
+from coordq.blocking_waits import current_claims, current_message_claim
 from coordq.bus.channel import check_channel, shard_of_channel
 from coordq.bus.message import EnvelopeTemplate, OutgoingMessage, new_template
-from coordq.bus.publish import (
-    BATCH_BYTES,
-    BATCH_MAX,
-    LOOP,
-    MODES,
-    ONCE,
-    PublishReply,
-    find_channel_cycle,
-    publish,
-)
+from coordq.bus.publish import BATCH_BYTES, BATCH_MAX, MODES, PublishReply, publish
 from coordq.client import arguments
 from coordq.client.batch_calls import BatchCalls
-from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
-from coordq.clock import monotonic
 from coordq.content_hash import NonceOwner
-from coordq.engine import bus_keys, keys
-from coordq.engine.call import Call, blocking
-from coordq.errors import (
-    AgentNotFound,
-    ChannelFull,
-    InvalidMessage,
-    InvalidOption,
-    InvalidTopic,
-    RedisUnreachable,
-    Refused,
-)
-from coordq.hops import MAX_HOPS, MAX_HOPS_RANGE, channels_passed, next_hop
+from coordq.engine.call import Call
+from coordq.errors import AgentNotFound, ChannelFull, InvalidMessage, InvalidOption, InvalidTopic
+from coordq.hops import MAX_HOPS, MAX_HOPS_RANGE, next_hop
 from coordq.ids import child_id, is_id, new_id
 from coordq.number_validation import whole
 
@@ -212,82 +191,6 @@ def batches(messages: Sequence[OutgoingMessage], shards: int) -> list[tuple[int,
         places.append(at)
         open_[shard] = places, size + len(message.body)
     return done
-
-
-def publish_messages(
-    namespace: str, shards: int, messages: Sequence[OutgoingMessage], policy: OverflowPolicy
-) -> Operation[list[PublishResult]]:
-    """Publishes messages in order, and waits for room as the policy says.
-
-    Raises AgentNotFound, ChannelFull, both after all other messages were published.
-    """
-    replies: dict[int, PublishReply] = {}
-    for shard, places in batches(messages, shards):
-        replies |= yield from _publish_batch((namespace, shard), messages, places, policy)
-    return results(messages, [replies[at] for at in range(len(messages))], policy)
-
-
-def _publish_batch(
-    where: tuple[str, int],
-    messages: Sequence[OutgoingMessage],
-    places: list[int],
-    policy: OverflowPolicy,
-) -> Operation[dict[int, PublishReply]]:
-    deadline = math.inf if policy.wait_s is None else monotonic() + policy.wait_s
-    replies: dict[int, PublishReply] = {}
-
-    def send(mode: str) -> Operation[None]:
-        some = [messages[at] for at in places]
-        nonce = f"{ONCE}{some[0].id}:{some[0].channel}" if policy.once else uuid4().hex
-        if policy.owner:
-            nonce += f" {policy.owner}"
-        done: list[PublishReply] = yield publish(where[1], some, mode=mode, nonce=nonce)
-        replies.update(zip(places, done, strict=True))
-        places[:] = [at for at in places if replies[at].full]
-
-    yield from send(policy.mode)
-    if not places or policy.mode != "wait":
-        return replies
-    mode = LOOP if _is_feedback_loop({messages[at].channel for at in places}) else policy.mode
-    if mode == LOOP:
-        yield from send(mode)
-    if places:
-        with waiting():
-            while places and (left_s := deadline - monotonic()) > 0:
-                if mode != LOOP and (yield from _waits_in_cycle(messages[places[0]].channel)):
-                    mode = LOOP
-                else:
-                    yield _wait_for_room(*where, messages[places[0]], left_s)
-                yield from send(mode)
-    return replies
-
-
-def _is_feedback_loop(channels: set[str]) -> bool:
-    """Whether the caller handles a message that came through one of these channels.
-
-    Then the room that it would wait for may be taken by messages that wait for the caller.
-    """
-    claim = current_message_claim()
-    return claim is not None and not channels.isdisjoint(channels_passed(claim.message))
-
-
-def _waits_in_cycle(channel: str) -> Operation[bool]:
-    """Whether the listeners of a full channel wait for the room that the caller's message takes."""
-    if (claim := current_message_claim()) is None:
-        return False
-    try:
-        found: bool = yield find_channel_cycle(claim.message.channel, channel)
-    except (Refused, RedisUnreachable):
-        return False  # there may be room all the same
-    return found
-
-
-def _wait_for_room(
-    namespace: str, shard: int, message: OutgoingMessage, left_s: float
-) -> RedisCommand:
-    space = bus_keys.space(keys.root(namespace, shard), message.lane + message.channel)
-    block_s = min(left_s, BLOCK_S)
-    return RedisCommand(shard, ("BLPOP", space, blocking(block_s)), timeout_s=block_s)
 
 
 def results(

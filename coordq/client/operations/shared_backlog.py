@@ -1,97 +1,149 @@
 """Enqueues tasks whose shard has used up its share of a queue's bounds."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from coordq.blocking_waits import waiting
-from coordq.client.operations.operation import BLOCK_S, Operation, RedisCommand
 from coordq.clock import monotonic
 from coordq.engine import keys
-from coordq.engine.call import Call, blocking
-from coordq.errors import QueueFull
-from coordq.ids import shard_of
-from coordq.work.enqueue import EnqueueResult, TaskRequest, enqueue_many, queue_full_error
-from coordq.work.shards.backlog import Backlog, read_backlog, rebalance, shed_for, size_of
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S, Call, blocking
+from coordq.ids import new_id, shard_of
+from coordq.work.enqueue import EnqueueResult, TaskRequest, enqueue_many
+from coordq.work.shards.backlog import Backlog, backlog_share, full_error, size_of
 
 CHECK_S: Final = 0.1
 """How often a waiting producer looks at the other shards, which cannot wake it."""
 RETRY_S: Final = 0.01
 
 
-def find_room(
-    namespace: str, shards: int, requests: Sequence[TaskRequest]
-) -> Operation[Backlog | None]:
+async def find_room(engine: AsyncEngine, requests: Sequence[TaskRequest]) -> Backlog | None:
     """Moves room to the shard of these tasks of one queue.
 
     Returns None if they should try again, or the backlog of the queue if they do not fit.
     """
-    backlog = yield from read_backlog(shards, requests[0].template.spec.queue)
+    backlog = await read_backlog(engine, requests[0].template.spec.queue)
     if not backlog.has_room(len(requests), sum(map(size_of, requests))):
         return backlog
-    if not (yield from rebalance(shards, requests, backlog.version)):
-        yield _pause(namespace, requests[0], RETRY_S)
+    if not await rebalance(engine, requests, backlog.version):
+        await _pause(engine, requests[0], RETRY_S)
     return None
 
 
-def full_error(backlog: Backlog, queue: str) -> QueueFull:
-    """Returns the error for a task that does not fit."""
-    facts = (backlog.tasks, backlog.max_backlog, backlog.bytes, backlog.max_bytes)
-    return queue_full_error((b"full", queue.encode(), *facts))
-
-
-def enqueue_one(
-    namespace: str, shards: int, request: TaskRequest, make_call: Callable[..., Call[EnqueueResult]]
-) -> Operation[EnqueueResult]:
+async def enqueue_one(
+    engine: AsyncEngine, request: TaskRequest, make_call: Callable[..., Call[EnqueueResult]]
+) -> EnqueueResult:
     """Enqueues a task; its `on_full` applies only if the whole queue is full. Raises QueueFull."""
     template = request.template
     deadline = monotonic() + template.on_full_timeout_s
-    result: EnqueueResult = yield make_call(request)
+    result = await engine.run(make_call(request))
     while result.no_room:
         mode = None
-        if full := (yield from find_room(namespace, shards, [request])):
+        if full := await find_room(engine, [request]):
             if template.on_full == "shed":
                 too_large = 0 < full.max_bytes < size_of(request)
-                if too_large or not (yield from shed_for(shards, request)):
+                if too_large or not await shed_for(engine, request):
                     mode = "shed-now"
             elif template.on_full == "reject" or monotonic() >= deadline:
                 raise full_error(full, template.spec.queue)
             else:
-                yield from _wait(namespace, shards, request, min(deadline, monotonic() + BLOCK_S))
-        result = yield make_call(request, on_full=mode)
+                await _wait(engine, request, min(deadline, monotonic() + BLOCK_S))
+        result = await engine.run(make_call(request, on_full=mode))
     return result
 
 
-def enqueue_rest(
-    namespace: str, shards: int, requests: Sequence[TaskRequest], results: list[EnqueueResult]
-) -> Operation[list[EnqueueResult]]:
+async def enqueue_rest(
+    engine: AsyncEngine, requests: Sequence[TaskRequest], results: list[EnqueueResult]
+) -> list[EnqueueResult]:
     """Repeats a call for its tasks that found no room, if all of them fit. Raises QueueFull."""
     mode = requests[0].template.on_full
     while rest := [one for one, result in zip(requests, results, strict=True) if result.no_room]:
         for queue in {one.template.spec.queue for one in rest}:
             some = [one for one in rest if one.template.spec.queue == queue]
-            if full := (yield from find_room(namespace, shards, some)):
+            if full := await find_room(engine, some):
                 if mode == "reject":
                     raise full_error(full, queue)
                 return results
-        again = iter((yield enqueue_many(rest, on_full=mode)))
+        again = iter(await engine.run(enqueue_many(rest, on_full=mode)))
         results = [next(again) if result.no_room else result for result in results]
     return results
 
 
-def _wait(namespace: str, shards: int, request: TaskRequest, until: float) -> Operation[None]:
+async def _wait(engine: AsyncEngine, request: TaskRequest, until: float) -> None:
     queue = request.template.spec.queue
     with waiting(queue):
         while (left := until - monotonic()) > 0:
-            yield _pause(namespace, request, min(left, CHECK_S))
-            backlog = yield from read_backlog(shards, queue)
+            await _pause(engine, request, min(left, CHECK_S))
+            backlog = await read_backlog(engine, queue)
             is_low = not backlog.max_backlog or backlog.tasks <= backlog.resume_at
             if is_low and backlog.has_room(1, size_of(request)):
                 return
 
 
-def _pause(namespace: str, request: TaskRequest, seconds: float) -> RedisCommand:
+async def _pause(engine: AsyncEngine, request: TaskRequest, seconds: float) -> Any:
     shard = shard_of(request.id)
-    space = keys.space(keys.root(namespace, shard), request.template.spec.queue)
-    return RedisCommand(shard, ("BLPOP", space, blocking(seconds)), timeout_s=seconds)
+    space = keys.space(keys.root(engine.namespace, shard), request.template.spec.queue)
+    return await engine.execute(shard, "BLPOP", space, blocking(seconds), timeout_s=seconds)
+
+
+async def read_backlog(engine: AsyncEngine, queue: str) -> Backlog:
+    """Read the backlog of all shards together."""
+    parts = []
+    for shard in range(engine.shards):
+        part = await engine.run(backlog_share(shard, "read", queue))
+        parts.append(part)
+    return _total(parts)
+
+
+async def rebalance(engine: AsyncEngine, requests: Sequence[TaskRequest], version: int) -> bool:
+    """Divide the free room anew, first of all for these tasks of one queue and shard.
+
+    version: from `read_backlog`. Returns False if another caller has come between.
+    """
+    queue, target = requests[0].template.spec.queue, shard_of(requests[0].id)
+    parts: list[Backlog] = []
+    for shard in range(engine.shards):
+        if (part := await engine.run(backlog_share(shard, "freeze", queue, version + 1))) is None:
+            return False
+        parts.append(part)
+    total, size = _total(parts), sum(map(size_of, requests))
+    tasks = _divide(total.max_backlog, [one.tasks for one in parts], target, len(requests))
+    sizes = _divide(total.max_bytes, [one.bytes for one in parts], target, size)
+    for shard in reversed(range(engine.shards)):
+        await engine.run(
+            backlog_share(shard, "grant", queue, version + 1, (tasks[shard], sizes[shard]))
+        )
+    return True
+
+
+async def shed_for(engine: AsyncEngine, request: TaskRequest) -> bool:
+    """Shed one less urgent task, if possible on the shard of this one. False: there is none."""
+    args = (*request.template.group_args[1:3], new_id())
+    for step in range(engine.shards):
+        if await engine.run(
+            Call("shard/shed_task", (shard_of(request.id) + step) % engine.shards, args, bool)
+        ):
+            return True
+    return False
+
+
+def _divide(bound: int, used: list[int], target: int, needed: int) -> list[int]:
+    """The target gets what it needs and half of the rest, as more tasks may be tied to it."""
+    free = bound - sum(used)
+    if free < 0:
+        return [0] * len(used)
+    each = max(0, free - needed) // 2 // len(used)
+    shares = [one + each for one in used]
+    shares[target] += bound - sum(shares)
+    return shares
+
+
+def _total(parts: Sequence[Backlog]) -> Backlog:
+    """While the bounds are being changed, the lower ones count."""
+    versions, tasks, sizes, *bounds = zip(*parts, strict=True)
+    lowest = (min(filter(None, values), default=0) for values in bounds)
+    return Backlog(max(versions), sum(tasks), sum(sizes), *lowest)

@@ -3,48 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from coordq.client.operations import flow_lookup
-from coordq.client.operations.flow_progress import read_flow_progress
-from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.plans.item_runs import ItemRuns
 from coordq.client.plans.item_work import flow_of
-from coordq.engine import keys
-from coordq.errors import FlowNotFound, InvalidInput, UnrecognizedData
+from coordq.errors import InvalidInput
 from coordq.state.plans.item_run import ENDED_STATUSES, ItemRun
 from coordq.state.plans.plan_progress import ItemForecast
 from coordq.work.flow.render.graph import graph_of_plan
-from coordq.work.flow.status.critical_path import Forecast, compute_forecast, read_durations
+from coordq.work.flow.status.critical_path import Forecast, compute_forecast
 from coordq.work.options import DURATION_MAX_S
-
-
-def read_forecasts(
-    where: ItemRuns,
-    items: Mapping[str, Mapping[str, Any]],
-    runs: Mapping[str, ItemRun],
-    now_ms: int,
-) -> Operation[dict[str, ItemForecast]]:
-    """Returns what is expected of each item, by its run, by history, or by its estimate."""
-    flat = yield RedisCommand(where.shard, ("HGETALL", keys.task_durations(where.root)))
-    durations_ms = read_durations(dict(zip(flat[::2], flat[1::2], strict=True)))
-    found = {}
-    for key, item in items.items():
-        run = runs.get(key)
-        found[key] = expected = forecast_item(item, durations_ms)
-        if run is None or run.status in ENDED_STATUSES:
-            continue
-        if not run.is_flow:
-            found[key] = _with_task(expected, run, durations_ms, now_ms)
-            continue
-        with suppress(FlowNotFound, UnrecognizedData):
-            flow = yield from read_flow_progress(
-                where.namespace, flow_lookup.get(run.id, steps=True)
-            )
-            found[key] = _with_flow(expected, flow.forecast)
-    return found
 
 
 def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) -> ItemForecast:
@@ -64,14 +32,15 @@ def forecast_item(item: Mapping[str, Any], durations_ms: Mapping[str, float]) ->
         for step in flow.steps
         if (spec := step.template.spec).estimate_ms and spec.name not in durations_ms
     }
-    return _with_flow(
+    return with_flow(
         expected, compute_forecast(graph_of_plan(flow), durations_ms, given_ms=estimates_ms)
     )
 
 
-def _with_task(
+def with_task(
     expected: ItemForecast, run: ItemRun, durations_ms: Mapping[str, float], now_ms: int
 ) -> ItemForecast:
+    """Corrects a forecast by what is known about the task of the item."""
     whole_ms = durations_ms.get(run.name, expected.estimate_ms or run.estimate_ms or None)
     if run.status == "queued":
         return replace(expected, left_ms=whole_ms and whole_ms + max(0, run.due_ms - now_ms))
@@ -85,7 +54,7 @@ def _with_task(
     )
 
 
-def _with_flow(expected: ItemForecast, forecast: Forecast) -> ItemForecast:
+def with_flow(expected: ItemForecast, forecast: Forecast) -> ItemForecast:
     """The critical path counts when the time of each step is known, else the item's estimate."""
     if forecast.finish_ms is None or forecast.estimated:
         return replace(expected, waits_for=forecast.waits_for)

@@ -1,18 +1,21 @@
 """Starts and reads the tasks and flows of a plan's items; see lua/lib/plan_runs.lua."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any, Final
 
 from coordq import clock
-from coordq.client.memory.at_work.track_records import AgentResolver
-from coordq.client.operations import flows, tasks
-from coordq.client.operations.operation import PAGE, Operation, RedisCommand, chunks
+from coordq.client.memory.at_work.run_outcomes import AgentResolver
+from coordq.client.operations import tasks
+from coordq.client.operations.flow_lookup import delete_flow
 from coordq.engine import keys, plan_keys
-from coordq.engine.call import Call
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE, Call, chunks
 from coordq.engine.replication import replicated
 from coordq.errors import CoordqError, InvalidOption, PlanNotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
@@ -42,21 +45,16 @@ _STATUS_BY_LETTER: Final = {
 """By the letter of a task's state, or the first one of a flow's."""
 
 
-@dataclass(frozen=True, slots=True)
 class ItemRuns:
     """The operations on the runs of one plan. All of them are on the plan's shard."""
 
-    namespace: str
-    shards: int
-    plan: str
-    shard: int
-    _agents: dict[tuple[str, str, str], str] = field(default_factory=dict, compare=False)
-    """By run, claimant and name, the agent of a task that runs in a worker."""
-
-    @property
-    def root(self) -> str:
-        """The prefix of the shard's keys."""
-        return keys.root(self.namespace, self.shard)
+    def __init__(self, engine: AsyncEngine, plan: str, shard: int) -> None:
+        self._engine = engine
+        self.plan = plan
+        self.shard = shard
+        self.root = keys.root(engine.namespace, shard)
+        self._agents: dict[tuple[str, str, str], str] = {}
+        """By run, claimant and name, the agent of a task that runs in a worker."""
 
     def task_request(
         self, name: str, args: Mapping[str, Any] | None, options: TaskOptions
@@ -73,13 +71,10 @@ class ItemRuns:
         template = replace(template, spec_line=f"{template.spec_line} P={self.plan}")
         return TaskRequest(new_id(self.shard), template, dump_args(name, args))
 
-    def start_task(
-        self, item: str, request: TaskRequest, replaces: str
-    ) -> Operation[EnqueueResult]:
+    async def start_task(self, item: str, request: TaskRequest, replaces: str) -> EnqueueResult:
         """Enqueues a task unless the item has a run. Raises what enqueueing raises."""
-        return tasks.enqueue(
-            self.namespace,
-            self.shards,
+        return await tasks.enqueue(
+            self._engine,
             request,
             lambda one, on_full=None: self.start_task_call(item, one, replaces, on_full),
         )
@@ -96,15 +91,16 @@ class ItemRuns:
             "plan_run/start_task", inner, (item, replaces, entry), durable=template.durable
         )
 
-    def start_flow(
+    async def start_flow(
         self, item: str, flow: FlowPlan, replaces: str, options: TaskOptions
-    ) -> Operation[EnqueueResult]:
+    ) -> EnqueueResult:
         """Stages a flow, and starts it unless the item has a run by then."""
-        yield from store.stage_pages(flow, force=options.force)
-        result: EnqueueResult = yield self.start_flow_call(item, flow, replaces, options)
+        for call in store.stage_pages(flow, force=options.force):
+            await self._engine.run(call)
+        result = await self._engine.run(self.start_flow_call(item, flow, replaces, options))
         if not result.created:
             with suppress(CoordqError):  # or it is deleted in an hour, as any that never starts
-                yield from flows.delete_flow(flow.id)
+                await delete_flow(self._engine, flow.id)
         return result
 
     def start_flow_call(
@@ -137,36 +133,36 @@ class ItemRuns:
             return call
         return replicated(call, lambda result, replica: result._replace(unconfirmed=not replica))
 
-    def detach(self, item: str, run_id: str = "") -> Operation[bool]:
+    async def detach(self, item: str, run_id: str = "") -> bool:
         """Forgets the run of an item, also one that cannot be read. Returns whether it had one.
 
         run_id: only if it still is this one.
         """
         words = ("HGET", plan_keys.plan_runs(self.root, self.plan), f"item:{item}")
-        entry: bytes | None = yield RedisCommand(self.shard, words)
+        entry: bytes | None = await self._engine.execute(self.shard, *words)
         if entry is not None:
-            yield self.detach_call(item, run_id or entry[:22])
+            await self._engine.run(self.detach_call(item, run_id or entry[:22]))
         return entry is not None
 
     def detach_call(self, item: str, run_id: str | bytes) -> Call[int]:
         """Forgets the run of an item, if it still is this one."""
         return Call("plan_run/detach", self.shard, (self.plan, item, run_id), int)
 
-    def started_after(self, cursor: float) -> Operation[tuple[list[str], float]]:
+    async def started_after(self, cursor: float) -> tuple[list[str], float]:
         """Returns the items that were started after a cursor (0: all), and the next cursor."""
         key, items = plan_keys.plan_starts(self.root, self.plan), []
         while True:
             words = ("ZRANGEBYSCORE", key, f"({cursor!r}", "+inf", "WITHSCORES", "LIMIT", 0, PAGE)
-            flat: list[bytes] = yield RedisCommand(self.shard, words)
+            flat: list[bytes] = await self._engine.execute(self.shard, *words)
             items += [item.decode(errors="replace") for item in flat[::2]]
             cursor = float(flat[-1]) if flat else cursor
             if len(flat) < 2 * PAGE:
                 return items, cursor
 
-    def claim_refresh(self, length_ms: int) -> Operation[bool]:
+    async def claim_refresh(self, length_ms: int) -> bool:
         """Returns whether no other replica has followed the runs within the last `length_ms`."""
         key = plan_keys.plan_refreshed(self.root, self.plan)
-        return bool((yield RedisCommand(self.shard, ("SET", key, 1, "NX", "PX", length_ms))))
+        return bool(await self._engine.execute(self.shard, "SET", key, 1, "NX", "PX", length_ms))
 
     def get_call(self, items: Sequence[str]) -> Call[list[ItemRun]]:
         """Reads the runs of up to 100 items. Those that cannot be read are logged and left out."""
@@ -177,18 +173,20 @@ class ItemRuns:
             lambda reply: read_each("run of item", self._read_run, reply),
         )
 
-    def get(self, items: Sequence[str]) -> Operation[dict[str, ItemRun]]:
+    async def get(self, items: Sequence[str]) -> dict[str, ItemRun]:
         """Reads the runs of items; an item without one is left out."""
         runs: dict[str, ItemRun] = {}
         for page in chunks(items, READ_MAX):
-            for run in (yield self.get_call(page)):
+            for run in await self._engine.run(self.get_call(page)):
                 runs[run.item] = run
                 if run.is_flow and run.has_record:
                     with suppress(UnrecognizedData):
-                        runs[run.item] = _with_steps(run, (yield get_graph_page(run.id, 0)))
-        return runs | (yield from self._with_agents(runs))
+                        runs[run.item] = _with_steps(
+                            run, await self._engine.run(get_graph_page(run.id, 0))
+                        )
+        return runs | await self._with_agents(runs)
 
-    def _with_agents(self, runs: Mapping[str, ItemRun]) -> Operation[dict[str, ItemRun]]:
+    async def _with_agents(self, runs: Mapping[str, ItemRun]) -> dict[str, ItemRun]:
         """Returns the runs that a process of a worker has claimed, with the name of the agent."""
         found, resolver = {}, None
         for item, run in runs.items():
@@ -198,7 +196,7 @@ class ItemRuns:
             if not (agent := self._agents.get(key)):
                 if resolver is None:
                     resolver = AgentResolver(directory := Directory())
-                    directory.apply((yield get_agents()), clock.monotonic())
+                    directory.apply(await self._engine.run(get_agents()), clock.monotonic())
                 if len(self._agents) >= AGENTS_CACHED:
                     self._agents.clear()
                 agent = self._agents[key] = resolver.agent_of(*key[1:])

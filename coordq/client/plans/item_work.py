@@ -6,37 +6,18 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from coordq.client.operations.operation import Operation
-from coordq.client.plans.item_runs import ItemRuns
-from coordq.errors import InvalidFlow, InvalidOption, InvalidPlanEdit
-from coordq.work.enqueue import EnqueueResult
+from coordq.errors import InvalidFlow, InvalidOption
 from coordq.work.flow.file.fields import FieldReader
 from coordq.work.flow.file.parser import parse_standalone
 from coordq.work.flow.flow import Flow
-from coordq.work.options import DEFAULTS, NAMES
+from coordq.work.options import NAMES
 
 _OF_WHOLE_FLOW: Final = ("force", "durability")
 
 
-def start_item(
-    runs: ItemRuns, item: Mapping[str, Any], flow: object, given: Mapping[str, Any], replaces: str
-) -> Operation[EnqueueResult]:
-    """Returns the operation that starts an item, given as `to_dict()`. Raises InvalidInput."""
-    name = item["id"]
-    if flow is None and (item["task"] is None) == (item["flow"] is None):
-        has = "neither a task nor a flow" if item["task"] is None else "both a task and a flow"
-        raise InvalidPlanEdit(f"Item {name!r} has {has}: give it one of them.", item=name)
-    if flow is None and item["flow"] is None:
-        options = {"estimate": item["estimate"] or 0, **_options_of(item), **given}
-        request = runs.task_request(item["task"], item["args"], DEFAULTS.merge(**options))
-        return runs.start_task(name, request, replaces)
-    checked = DEFAULTS.merge(**{**_options_of(item), **given})
-    return runs.start_flow(name, flow_of(item, flow, given).plan(runs.shard), replaces, checked)
-
-
 def flow_of(item: Mapping[str, Any], flow: object, given: Mapping[str, Any]) -> Flow:
     """Returns `flow`, or builds the item's own. Raises InvalidInput."""
-    merged = {**_options_of(item), **given}
+    merged = {**options_of(item), **given}
     options = {name: value for name, value in merged.items() if name not in _OF_WHOLE_FLOW}
     flow = item["flow"] if flow is None else flow
     if isinstance(flow, str | dict):
@@ -52,7 +33,7 @@ def flow_of(item: Mapping[str, Any], flow: object, given: Mapping[str, Any]) -> 
     return flow
 
 
-def _options_of(item: Mapping[str, Any]) -> dict[str, Any]:
+def options_of(item: Mapping[str, Any]) -> dict[str, Any]:
     """The item's `options`, written as in a flow file, and the fields that are options."""
     try:
         options = FieldReader(Path(f"item {item['id']}")).options("options", item["options"], NAMES)

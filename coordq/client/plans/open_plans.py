@@ -10,11 +10,11 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from coordq.client.operations.run_operation import run_operation_async
+from coordq.client.pairs.sync_loop_runner import LoopThread
 from coordq.client.plans import operations
 from coordq.client.plans.replica_sync import ReplicaSync
 from coordq.client.plans.replicator import Replicator
-from coordq.client.sync_api.loop_runner import LoopThread
+from coordq.client.plans.stored_plan import first_cursor, new_replica
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.redis_url import RedisURL
 from coordq.errors import CoordqError, InvalidOption
@@ -38,16 +38,16 @@ class OpenPlans:
     ) -> Replicator:
         """Loads a plan, and starts its background work."""
         engine = self._engine
-        at = operations.first_cursor(name, engine.shards)
-        operations.new_replica(me)  # with a bad name or without the extra, nothing is created
+        at = first_cursor(name, engine.shards)
+        new_replica(me)  # with a bad name or without the extra, nothing is created
         options = await engine.run(calls.create(at, new_id() if create else "", wanted))
-        stored = await run_operation_async(engine, operations.load(engine.namespace, at))
+        stored = await operations.load(engine, at)
         if wanted.window_ms not in (0, options.window_ms):
             raise InvalidOption(
                 f"Plan {name!r} was created with another conflict_window. Leave it out.",
                 option="conflict_window",
             )
-        replicator = Replicator(engine, ReplicaSync(engine.namespace, stored, me, options))
+        replicator = Replicator(engine, ReplicaSync(engine, stored, me, options))
         self._open.add(replicator)
         await replicator.start()
         with suppress(CoordqError):  # the background work tries again, and logs why it fails

@@ -6,6 +6,8 @@ snapshot. So it is bounded without a supervisor, and no trim has to race against
 Each step may be cancelled at any `yield`: the cursor moves only together with the replica.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import logging
@@ -13,9 +15,9 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
-from coordq.client.operations.operation import Operation
 from coordq.client.plans import operations
-from coordq.client.plans.operations import StoredPlan
+from coordq.client.plans.stored_plan import StoredPlan, new_replica
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import PlanNotFound
 from coordq.ids import new_id
 from coordq.state.plans import calls
@@ -30,10 +32,13 @@ _log = logging.getLogger("coordq.plans")
 class ReplicaSync:
     """A replica, and how far it has got with the stored plan."""
 
-    def __init__(self, namespace: str, stored: StoredPlan, me: str, options: PlanOptions) -> None:
-        self.namespace, self.me, self._options = namespace, me, options
+    def __init__(
+        self, engine: AsyncEngine, stored: StoredPlan, me: str, options: PlanOptions
+    ) -> None:
+        self._engine = engine
+        self.me, self._options = me, options
         self.cursor = stored.cursor
-        self.replica = operations.new_replica(me, stored.snapshot, options.window_ms)
+        self.replica = new_replica(me, stored.snapshot, options.window_ms)
         self.is_deleted = False
         self._own_conflicts: dict[str, PlanConflict] = {}
         self._other_conflicts: dict[str, PlanConflict] = {}
@@ -45,40 +50,42 @@ class ReplicaSync:
         """Whether Redis lacks edits."""
         return self.replica.unsent > 0
 
-    def receive(self) -> Operation[None]:
+    async def receive(self) -> None:
         """Merges all that the stream has. Raises PlanNotFound."""
         while True:
-            page = yield calls.exchange(self.cursor)
-            yield from self._follow(page)
+            page = await self._engine.run(calls.exchange(self.cursor))
+            await self._follow(page)
             if self.cursor.is_at_end and page.verdict != "missing":
                 return
 
-    def send(self) -> Operation[None]:
+    async def send(self) -> None:
         """Sends one batch, merges what is new, and trims if that is due and nobody else does it."""
         if self.cursor.is_sealed:
-            page = yield calls.exchange(self.cursor)
+            page = await self._engine.run(calls.exchange(self.cursor))
         elif batch := self.replica.outgoing():
-            page = yield calls.exchange(self.cursor, batch.data, batch.edits)
+            page = await self._engine.run(calls.exchange(self.cursor, batch.data, batch.edits))
             if page.verdict == "stored":
                 self.replica.acknowledge(batch.upto)
         else:
             return
-        yield from self._follow(page)
+        await self._follow(page)
         if self.cursor.is_sealed:
-            yield from self.trim()
+            await self.trim()
 
-    def trim(self) -> Operation[None]:
+    async def trim(self) -> None:
         """Replaces the stream by a snapshot, unless another replica is doing so."""
         base, snapshot_id = self.cursor.snapshot_id, new_id()
-        if not (yield calls.begin_trim(self.cursor, snapshot_id)):
+        if not await self._engine.run(calls.begin_trim(self.cursor, snapshot_id)):
             return
-        yield from self.receive()
+        await self.receive()
         if self.cursor.snapshot_id == base:
-            yield from self.report_all()
-            yield from operations.store_snapshot(self.cursor, snapshot_id, self.replica.snapshot())
-            yield from self.receive()
+            await self.report_all()
+            await operations.store_snapshot(
+                self._engine, self.cursor, snapshot_id, self.replica.snapshot()
+            )
+            await self.receive()
 
-    def report(self, *, of_others: bool = False) -> Operation[None]:
+    async def report(self, *, of_others: bool = False) -> None:
         """Stores the conflicts in which this replica took part.
 
         of_others: also the rest. All replicas find those, and their writers may have died.
@@ -88,10 +95,12 @@ class ReplicaSync:
             (self._own_conflicts if is_own else self._other_conflicts)[one.id] = one
         for found in (self._own_conflicts, *([self._other_conflicts] if of_others else [])):
             while page := list(islice(found.values(), REPORT_PAGE)):
-                yield calls.add_conflicts(self.cursor, list(map(write_conflict, page)))
+                await self._engine.run(
+                    calls.add_conflicts(self.cursor, list(map(write_conflict, page)))
+                )
                 self._reported.update(found.pop(one.id).id for one in page)
 
-    def report_all(self) -> Operation[None]:
+    async def report_all(self) -> None:
         """Also reports what was found in earlier generations and still stands.
 
         So Redis keeps the id of a conflict for as long as a replica can find it again.
@@ -102,15 +111,15 @@ class ReplicaSync:
                 hints = (one for one in found if one.kind in ("stale-read", "similar"))
                 found = [*self.replica.generation.base.conflicts, *hints]
         self._other_conflicts |= {one.id: one for one in found if one.id not in self._reported}
-        yield from self.report(of_others=True)
+        await self.report(of_others=True)
 
-    def compare_digest(self) -> Operation[bool]:
+    async def compare_digest(self) -> bool:
         """Compares the state with that of others. Returns False if edits are still under way."""
         with self.replica.lock:
             if self.has_unsent or not self.cursor.is_at_end:
                 return False
             digest = self.replica.digest()
-        if (yield calls.compare_digest(self.cursor, digest, self.me)):
+        if await self._engine.run(calls.compare_digest(self.cursor, digest, self.me)):
             text = (
                 "replicas of plan %s differ after the same edits; trim() on one gives all its state"
             )
@@ -122,25 +131,25 @@ class ReplicaSync:
         name = self.cursor.name
         return PlanNotFound(f"Plan {name!r} was deleted. Open it again to start anew.", name=name)
 
-    def _follow(self, page: DeltaPage) -> Operation[None]:
+    async def _follow(self, page: DeltaPage) -> None:
         if page.verdict == "deleted":
             self.is_deleted, self.replica.read_only = True, "it was deleted"
             raise self.deleted_error()
         if page.verdict == "missing":
-            yield calls.create(self.cursor, self.cursor.id, self._options)
+            await self._engine.run(calls.create(self.cursor, self.cursor.id, self._options))
         elif page.verdict in ("trimmed", "lost"):
-            yield from self._reload(page)
+            await self._reload(page)
         else:
             self._merge(page.deltas)
             self.cursor = page.cursor
 
-    def _reload(self, page: DeltaPage) -> Operation[None]:
+    async def _reload(self, page: DeltaPage) -> None:
         found = page.cursor
         if page.verdict == "lost" or found.generation <= self.cursor.generation:
             _log.warning("Redis has lost edits of plan %s; they are sent again", found.name)
         if self.cursor.snapshot_id and not found.snapshot_id and found.last == START:
-            yield from operations.store_snapshot(found, new_id(), self.replica.snapshot())
-        stored = yield from operations.load(self.namespace, found)
+            await operations.store_snapshot(self._engine, found, new_id(), self.replica.snapshot())
+        stored = await operations.load(self._engine, found)
         if stored.cursor.snapshot_id != self.cursor.snapshot_id:
             self.replica.take_conflicts()  # the replica that trimmed has reported them
             self._own_conflicts, self._other_conflicts = {}, {}

@@ -16,13 +16,12 @@ from typing import Any, Final, TypeVar, cast
 
 from coordq import clock
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.operations.operation import BLOCK_S, Operation
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.client.plans.item_runs import ItemRuns
 from coordq.client.plans.replica_sync import ReplicaSync
 from coordq.client.plans.run_follower import RunFollower
 from coordq.engine import keys, plan_keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import BLOCK_S
 from coordq.errors import ClientClosed, CoordqError, RedisFull, RedisUnreachable
 from coordq.state.plans.records import PlanChange
 
@@ -60,7 +59,7 @@ class Replicator:
         self._buffers: weakref.WeakSet[ChangeBuffer] = weakref.WeakSet()
         self._compared, self._compare_after = "", 0.0
         self._followed: ChangeBuffer | None = None
-        runs = ItemRuns(engine.namespace, engine.shards, self.name, steps.cursor.shard)
+        runs = ItemRuns(engine, self.name, steps.cursor.shard)
         self.follower = RunFollower(self, runs)
         self.replica.on_edit = self._on_edit
         _replicators.add(self)
@@ -108,12 +107,11 @@ class Replicator:
 
     # -- what callers wait for -----------------------------------------------------------------
 
-    async def run(self, operation: Operation[R]) -> R:
-        """Runs an operation. Raises RedisUnreachable while the plan is offline."""
+    def check_online(self) -> None:
+        """Raises RedisUnreachable while the plan is offline, and what `check_open` raises."""
         self.check_open()
         if not self.is_online:
             raise RedisUnreachable(f"Plan {self.name!r} is offline. Call `go_online()` first.")
-        return await run_operation_async(self.engine, operation)
 
     async def start(self) -> None:
         """Starts the background work, unless it runs."""
@@ -202,10 +200,11 @@ class Replicator:
         self._edited.set()
         self._changed.set()
 
-    async def _step(self, step: Callable[[], Operation[R]]) -> R:
+    async def _step(self, step: Callable[[], Awaitable[R]]) -> R:
         async with self._step_lock:
             try:
-                return await self.run(step())
+                self.check_online()
+                return await step()
             finally:
                 self._changed.set()
                 if self.steps.has_unsent or self.replica.is_indexing:

@@ -9,17 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
-from coordq.client.operations.operation import Operation, chunks
 from coordq.client.plans.item_runs import READ_MAX, ItemRuns
+from coordq.engine.call import chunks
 from coordq.errors import InvalidInput, ReadOnly
 from coordq.state.plans.item_run import ENDED_STATUSES, FOLLOWED_FIELDS, ItemRun
 from coordq.state.plans.records import PlanChange
 from coordq.state.plans.replica import Replica
 from coordq.stored_data import log_unreadable
 
-R = TypeVar("R")
 ROUND_MS: Final = 1000
 
 
@@ -28,8 +27,8 @@ class ReplicatorProtocol(Protocol):
 
     replica: Replica
 
-    async def run(self, operation: Operation[R]) -> R:
-        """Runs an operation."""
+    def check_online(self) -> None:
+        """Raises unless the plan is open and online."""
 
     async def catch_up(self) -> None:
         """Receives the edits that Redis has."""
@@ -56,7 +55,8 @@ class RunFollower:
         await self._find_due()
         if not self._due:
             return
-        if await self._replicator.run(self.runs.claim_refresh(ROUND_MS)):
+        self._replicator.check_online()
+        if await self.runs.claim_refresh(ROUND_MS):
             await self.follow()
 
     async def follow(self, items: Collection[str] | None = None) -> dict[str, ItemRun]:
@@ -70,7 +70,8 @@ class RunFollower:
 
     async def _find_due(self) -> None:
         async with self._lock:
-            items, self._cursor = await self._replicator.run(self.runs.started_after(self._cursor))
+            self._replicator.check_online()
+            items, self._cursor = await self.runs.started_after(self._cursor)
             self._started.update(items)
             self._due.update(items)
             if not self._started:
@@ -80,8 +81,9 @@ class RunFollower:
             self._due |= self._started if changes is None else self._started & edited
 
     async def _follow_page(self, items: list[str]) -> dict[str, ItemRun]:
-        run, plan = self._replicator.run, self._replica.plan
-        runs = await run(self.runs.get(items))
+        self._replicator.check_online()
+        plan = self._replica.plan
+        runs = await self.runs.get(items)
         with self._replica.lock:
             differs = any(one not in plan or self._difference(one, runs.get(one)) for one in items)
         if differs:
@@ -89,8 +91,8 @@ class RunFollower:
             for one in runs.values():
                 if one.item not in plan:  # it was removed, since an item is sent before its start
                     with suppress(ReadOnly):
-                        await run(self.runs.detach(one.item, one.id))
-            runs = await run(self.runs.get(items))
+                        await self.runs.detach(one.item, one.id)
+            runs = await self.runs.get(items)
             for item in items:
                 self._write(item, runs.get(item))
         self._due -= {one for one in items if one not in runs or runs[one].is_final}

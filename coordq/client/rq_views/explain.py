@@ -1,5 +1,7 @@
 """Explains the state of one of RQ's jobs, and whether coordq can cancel or retry it."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import re
@@ -7,18 +9,19 @@ from contextlib import suppress
 from shlex import quote
 from typing import Final
 
+from coordq.client.async_api.queues import read_stats
 from coordq.client.operations.explain import explain_task
-from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.operations.queues import read_stats
-from coordq.client.operations.tasks import get_task
 from coordq.client.rq_views import jobs
-from coordq.client.rq_views.jobs import RQJob, try_command
+from coordq.client.rq_views.jobs import try_command
+from coordq.client.rq_views.rq_job import RQJob, is_continued, job_id_of, read_time
 from coordq.clock import redis_now_ms
 from coordq.durations import format_duration
 from coordq.engine import keys, rq_keys
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, TaskNotFound
 from coordq.stored_data import TIME_MAX_MS
 from coordq.wording import pluralize
+from coordq.work import queries
 from coordq.work.task import Task, TaskState
 
 POSITION_MAX: Final = 10_000
@@ -38,46 +41,46 @@ _SENTENCE_BY_STATUS: Final = {
 }
 
 
-def explain_task_or_job(namespace: str, shards: int, kind: str, given: str) -> Operation[str]:
-    """Explains a task, a flow, or an RQ job. kind: as in `has_rq`. Raises TaskNotFound."""
-    if not isinstance(given, str) or not (yield from jobs.has_rq(kind)):
-        return (yield from explain_task(namespace, shards, given))
+async def explain_task_or_job(engine: AsyncEngine, given: str) -> str:
+    """Explains a task, a flow, or an RQ job. Raises TaskNotFound."""
+    if not isinstance(given, str) or not await jobs.has_rq(engine):
+        return await explain_task(engine, given)
     with suppress(TaskNotFound):
-        if jobs.job_id_of(task := (yield from get_task(given))):
-            return (yield from _explain_by_task(namespace, shards, task))
+        if job_id_of(task := (await engine.run(queries.get_task(given))).task):
+            return await _explain_by_task(engine, task)
     with suppress(TaskNotFound):
-        return (yield from explain_task(namespace, shards, given))
-    return (yield from explain_job(namespace, shards, (yield from jobs.find_job(given))))
+        return await explain_task(engine, given)
+    return await explain_job(engine, await jobs.find_job(engine, given))
 
 
-def _explain_by_task(namespace: str, shards: int, task: Task) -> Operation[str]:
-    job_id = jobs.job_id_of(task)
+async def _explain_by_task(engine: AsyncEngine, task: Task) -> str:
+    job_id = job_id_of(task)
     try:
-        job = yield from jobs.find_job(job_id)
+        job = await jobs.find_job(engine, job_id)
     except TaskNotFound:
         gone = f"RQ's job {job_id} has expired or was deleted."
-        if jobs.is_continued(task):
+        if is_continued(task):
             return f"{gone} This task was an earlier run of it ({task.reason})."
         if task.state is TaskState.FAILED:
             return f"{gone} It had failed: {(task.error or {}).get('message')}"
-        return f"{gone} Its task: {(yield from explain_task(namespace, shards, task.id))}"
-    return f"RQ's job {job_id}: {(yield from explain_job(namespace, shards, job))}"
+        return f"{gone} Its task: {await explain_task(engine, task.id)}"
+    return f"RQ's job {job_id}: {await explain_job(engine, job)}"
 
 
-def explain_job(namespace: str, shards: int, job: RQJob) -> Operation[str]:
+async def explain_job(engine: AsyncEngine, job: RQJob) -> str:
     """Says what a job does or waits for, and what to do about it."""
-    task = yield from jobs.current_task(job)
+    task = await jobs.current_task(engine, job)
     if task and not task.state.ended and job.status in {"started", "failed", "stopped"}:
-        return (yield from _explain_unfinished_task(namespace, shards, job, task))
+        return await _explain_unfinished_task(engine, job, task)
     match job.status:
         case "queued":
-            sentence = yield from _explain_queued(namespace, shards, job)
+            sentence = await _explain_queued(engine, job)
         case "scheduled":
-            sentence = yield from _explain_scheduled(job)
+            sentence = await _explain_scheduled(engine, job)
         case "deferred":
-            sentence = yield from _explain_deferred(job)
+            sentence = await _explain_deferred(engine, job)
         case "started":
-            sentence = yield from _explain_started(job, task)
+            sentence = await _explain_started(engine, job, task)
         case "failed" | "stopped":
             what = f"failed: {_last_error(job)}" if job.status == "failed" else "was stopped"
             way = f"coordq retry {quote(job.id)}" if task else _requeue_command(job)
@@ -94,21 +97,21 @@ def explain_job(namespace: str, shards: int, job: RQJob) -> Operation[str]:
     return sentence
 
 
-def _explain_unfinished_task(namespace: str, shards: int, job: RQJob, task: Task) -> Operation[str]:
+async def _explain_unfinished_task(engine: AsyncEngine, job: RQJob, task: Task) -> str:
     if task.state is TaskState.RUNNING:
-        return (yield from explain_task(namespace, shards, task.id))
+        return await explain_task(engine, task.id)
     cause = "Its run was interrupted" if job.status == "started" else "It was retried"
-    if not (obstacle := (yield from _suspension())):
-        obstacle, workers = yield from _coordq_workers(namespace, shards, job)
+    if not (obstacle := await _suspension(engine)):
+        obstacle, workers = await _coordq_workers(engine, job)
         if not obstacle and not workers:
             obstacle = f"Only a coordq worker can do that: start `{_worker_command(job)}`."
     return f"{cause}, and it waits to run again. {obstacle or 'It is ahead of the queued jobs.'}"
 
 
-def _explain_queued(namespace: str, shards: int, job: RQJob) -> Operation[str]:
+async def _explain_queued(engine: AsyncEngine, job: RQJob) -> str:
     key = rq_keys.queue(job.queue)
-    position = yield from try_command("LPOS", key, job.id, "MAXLEN", POSITION_MAX)
-    length = (yield from try_command("LLEN", key)) or 0
+    position = await try_command(engine, "LPOS", key, job.id, "MAXLEN", POSITION_MAX)
+    length = await try_command(engine, "LLEN", key) or 0
     if position is None and length <= POSITION_MAX:
         return (
             f"RQ has it as queued, but it is not in queue {job.queue!r}: a worker has just taken "
@@ -116,17 +119,17 @@ def _explain_queued(namespace: str, shards: int, job: RQJob) -> Operation[str]:
         )
     place = f"beyond the first {POSITION_MAX}" if position is None else f"number {position + 1}"
     start = f"It is queued in {job.queue!r}, {place} of {length}."
-    obstacle, workers = yield from _coordq_workers(namespace, shards, job)
-    if obstacle := (yield from _suspension()) or obstacle:
+    obstacle, workers = await _coordq_workers(engine, job)
+    if obstacle := await _suspension(engine) or obstacle:
         return f"{start} {obstacle}"
     if workers:
         return f"{start} It waits its turn: the queue has {pluralize(workers, 'coordq worker')}."
     seen_ms = []
     for worker in (
-        yield from try_command("SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX)
-    ) or ():
-        beat = yield from try_command("HGET", worker.decode(errors="replace"), "last_heartbeat")
-        seen_ms += [jobs.read_time(beat)] if beat else []
+        await try_command(engine, "SRANDMEMBER", rq_keys.workers(job.queue), READ_MAX) or ()
+    ):
+        beat = await try_command(engine, "HGET", worker.decode(errors="replace"), "last_heartbeat")
+        seen_ms += [read_time(beat)] if beat else []
     if not seen_ms:
         return f"{start} No worker serves that queue: start `{_worker_command(job)}`."
     return (
@@ -135,30 +138,30 @@ def _explain_queued(namespace: str, shards: int, job: RQJob) -> Operation[str]:
     )
 
 
-def _suspension() -> Operation[str]:
-    suspended = yield from try_command("EXISTS", rq_keys.suspended())
+async def _suspension(engine: AsyncEngine) -> str:
+    suspended = await try_command(engine, "EXISTS", rq_keys.suspended())
     return "RQ is suspended: no job starts until `rq resume`." if suspended else ""
 
 
-def _coordq_workers(namespace: str, shards: int, job: RQJob) -> Operation[tuple[str, int]]:
+async def _coordq_workers(engine: AsyncEngine, job: RQJob) -> tuple[str, int]:
     """What keeps coordq's workers from the queue of a job, if anything; and how many serve it."""
-    stats, name = (yield from read_stats(shards)), job.task_queue
+    stats, name = await read_stats(engine), job.task_queue
     if any(queue.paused and queue.name == name for queue in stats.queues):
         return f"coordq's workers take no job from it until `coordq queue resume {name}`.", 0
-    if (yield RedisCommand(0, ("EXISTS", keys.read_only(keys.root(namespace, 0))))):
+    if await engine.execute(0, "EXISTS", keys.read_only(keys.root(engine.namespace, 0))):
         return "coordq's workers take no job while the fleet is read-only: see `coordq top`.", 0
     infos = (worker.info for worker in stats.workers if name in worker.info.get("queues", ()))
     return "", sum(info.get("state", "running") == "running" for info in infos)
 
 
-def _explain_scheduled(job: RQJob) -> Operation[str]:
-    score = yield from try_command("ZSCORE", rq_keys.scheduled(job.queue), job.id)
+async def _explain_scheduled(engine: AsyncEngine, job: RQJob) -> str:
+    score = await try_command(engine, "ZSCORE", rq_keys.scheduled(job.queue), job.id)
     if score is None:
         return "RQ has it as scheduled, but with no time. If this lasts, enqueue it again."
     left_ms = int(min(max(float(score) * 1000, 0), TIME_MAX_MS)) - redis_now_ms()
     when = f"in {format_duration(left_ms)}" if left_ms > 0 else f"{format_duration(-left_ms)} ago"
     start = f"It is scheduled{' to run again' if job.started_ms else ''}, due {when}."
-    if (yield from try_command("EXISTS", rq_keys.scheduler_lock(job.queue))):
+    if await try_command(engine, "EXISTS", rq_keys.scheduler_lock(job.queue)):
         return f"{start} A scheduler runs for queue {job.queue!r}, and will enqueue it."
     return (
         f"{start} No scheduler runs for queue {job.queue!r}, so nothing enqueues it: start "
@@ -166,12 +169,13 @@ def _explain_scheduled(job: RQJob) -> Operation[str]:
     )
 
 
-def _explain_deferred(job: RQJob) -> Operation[str]:
+async def _explain_deferred(engine: AsyncEngine, job: RQJob) -> str:
     waiting: dict[str, str] = {}
     for job_id in job.depends_on[:READ_MAX]:
         status = (
-            yield from try_command("HGET", rq_keys.job(job_id), "status")
-        ) or b"expired or deleted"
+            await try_command(engine, "HGET", rq_keys.job(job_id), "status")
+            or b"expired or deleted"
+        )
         if status != b"finished":
             waiting[job_id] = status[:30].decode(errors="replace")
     if not waiting:
@@ -186,11 +190,11 @@ def _explain_deferred(job: RQJob) -> Operation[str]:
     return f"It is deferred until these jobs have finished: {', '.join(named)}{more}. {advice}"
 
 
-def _explain_started(job: RQJob, task: Task | None) -> Operation[str]:
+async def _explain_started(engine: AsyncEngine, job: RQJob, task: Task | None) -> str:
     abandoned = "RQ fails or retries it as abandoned when a worker next cleans the registries"
     if task:
         return f"RQ has it as started, but its task {task.id} has {_ended(task)}: {abandoned}."
-    if not (yield from try_command("EXISTS", rq_keys.worker(job.worker))):
+    if not await try_command(engine, "EXISTS", rq_keys.worker(job.worker)):
         return f"It was started on RQ's worker {job.worker}, which is gone: {abandoned}."
     return (
         f"It was started {_age(job.started_ms)} ago on RQ's worker {job.worker}. It has no lease: "
@@ -220,9 +224,9 @@ def _requeue_command(job: RQJob) -> str:
     return f"rq requeue --queue {quote(job.queue)} {quote(job.id)}"
 
 
-def task_to_cancel(job: RQJob) -> Operation[str]:
+async def task_to_cancel(engine: AsyncEngine, job: RQJob) -> str:
     """The id of the task that runs a job. Without one, a Conflict says how to cancel it in RQ."""
-    task = yield from jobs.current_task(job)
+    task = await jobs.current_task(engine, job)
     if task and task.state is TaskState.RUNNING:
         return task.id
     if task and not task.state.ended:
@@ -236,14 +240,14 @@ def task_to_cancel(job: RQJob) -> Operation[str]:
     raise _refusal(job, f"no coordq worker runs it: {way}")
 
 
-def task_to_retry(job: RQJob) -> Operation[str]:
+async def task_to_retry(engine: AsyncEngine, job: RQJob) -> str:
     """The id of the task in which a job has failed or was stopped. Raises Conflict without one."""
     if job.status == "scheduled":
         way = f"queue.scheduled_job_registry.requeue({job.id!r})"
         raise _refusal(job, f"only RQ can enqueue it earlier: `{way}`")
     if job.status not in {"failed", "stopped"}:
         raise _refusal(job, "only failed or stopped jobs can be retried")
-    if task := (yield from jobs.current_task(job)):
+    if task := await jobs.current_task(engine, job):
         return task.id
     raise _refusal(job, f"coordq has no task for that run: use `{_requeue_command(job)}`")
 

@@ -1,107 +1,73 @@
 """Reads RQ's jobs with plain commands. A key that is damaged or forbidden counts as missing."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import re
 import zlib
 from base64 import b64decode
 from contextlib import suppress
-from dataclasses import dataclass, replace
-from datetime import datetime
+from dataclasses import replace
 from itertools import islice
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
-from coordq import settings
-from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.client.operations.tasks import get_task
+from coordq.client.rq_views.rq_job import (
+    FUNCTION_NAME,
+    RQJob,
+    function_in_description,
+    is_continued,
+    job_id_of,
+    read_time,
+)
 from coordq.engine import rq_keys
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import RedisAccessDenied, TaskNotFound, UnrecognizedData
 from coordq.ids import is_id
-from coordq.json_fields import JSONFields, read_json
-from coordq.stored_data import READ_ERRORS, check_shape, read_ms
-from coordq.work.rq_jobs import RETRIED, RETURNED, SKIPPED, TASK_FIELD, TASK_NAME, task_queue
+from coordq.json_fields import read_json
+from coordq.stored_data import READ_ERRORS, check_shape
+from coordq.work import queries
+from coordq.work.rq_jobs import TASK_FIELD
 from coordq.work.task import Task
 
 TEXT_MAX: Final = 500
 DATA_MAX: Final = 256 * 1024
 """In bytes. A job's `data` is not fetched if it is larger, and a traceback is cut to this."""
-CONTINUED: Final = frozenset({RETRIED, RETURNED, SKIPPED})
-"""Reasons for cancelling a task whose job RQ has retried, taken back, or dealt with otherwise."""
-_FUNCTION: Final = re.compile(r"[\w.:<>]{1,200}")
 _FIELDS: Final = (
     *("status", "origin", "description", "created_at", "enqueued_at", "started_at", "ended_at"),
     *("worker_name", "retries_left", "rate_limit_key", "dependency_ids", TASK_FIELD),
 )
 
 
-@dataclass(frozen=True, slots=True)
-class RQJob(JSONFields):
-    """One of RQ's jobs at the moment when it was read. What it lacks is "" or 0."""
-
-    JSON_HIDDEN: ClassVar = ("enqueued_at",)
-
-    id: str
-    function: str
-    description: str
-    queue: str
-    """The queue's name in RQ."""
-    status: str
-    """As RQ stores it: "queued", "started", "finished" and so on."""
-    created_ms: int
-    enqueued_at: str
-    """As RQ stores it, for comparing with the arguments of a task."""
-    enqueued_ms: int
-    started_ms: int
-    ended_ms: int
-    worker: str
-    retries_left: str
-    rate_limit: str
-    depends_on: tuple[str, ...]
-    task: str
-    """The id of its latest task."""
-    error: str = ""
-    """The traceback of a failed job. Only `find_job` reads it."""
-
-    @property
-    def task_queue(self) -> str:
-        """The queue of its tasks."""
-        return queue_of_tasks(self.queue)
-
-
-def queue_of_tasks(rq_queue: str) -> str:
-    """The queue in coordq for one of RQ's queues."""
-    return task_queue(rq_queue, settings.rq_key_prefix())
-
-
-def try_command(*words: str | int) -> Operation[Any]:
+async def try_command(engine: AsyncEngine, *words: str | int) -> Any:
     """Runs a command on RQ's keys. Returns None if a key has another type, or is not allowed."""
     encoded = tuple(str(word).encode(errors="replace") for word in words[1:])
     try:
-        return (yield RedisCommand(0, (words[0], *encoded)))
+        return await engine.execute(0, words[0], *encoded)
     except (UnrecognizedData, RedisAccessDenied):
         return None
 
 
-def has_rq(kind: str) -> Operation[bool]:
-    """Whether this Redis has queues of RQ; false on a Cluster. kind: that of the Redis URL."""
-    return not (yield from is_cluster(kind)) and bool(
-        (yield from try_command("SCARD", rq_keys.queues()))
+async def has_rq(engine: AsyncEngine) -> bool:
+    """Whether this Redis has queues of RQ; false on a Cluster."""
+    return not await is_cluster(engine) and bool(
+        await try_command(engine, "SCARD", rq_keys.queues())
     )
 
 
-def is_cluster(kind: str) -> Operation[bool]:
+async def is_cluster(engine: AsyncEngine) -> bool:
     """Whether Redis is a Cluster. The server is asked, since a plain URL can lead to one too."""
-    if kind in {"cluster", "fake"}:
+    if (kind := engine.address.kind) in {"cluster", "fake"}:
         return kind == "cluster"
-    return b"cluster_enabled:1" in ((yield from try_command("INFO", "cluster")) or b"")
+    return b"cluster_enabled:1" in (await try_command(engine, "INFO", "cluster") or b"")
 
 
-def read_job(job_id: str) -> Operation[RQJob | None]:
+async def read_job(engine: AsyncEngine, job_id: str) -> RQJob | None:
     """Reads a job; None if there is none."""
     key = rq_keys.job(job_id)
-    size = yield from try_command("HSTRLEN", key, "data")
+    size = await try_command(engine, "HSTRLEN", key, "data")
     names = (*_FIELDS, "data") if size and size <= DATA_MAX else _FIELDS
-    values = yield from try_command("HMGET", key, *names)
+    values = await try_command(engine, "HMGET", key, *names)
     if not any(values or ()):
         return None
     raw = {name: value or b"" for name, value in zip(names, values, strict=True)}
@@ -126,16 +92,9 @@ def read_job(job_id: str) -> Operation[RQJob | None]:
     )
 
 
-def job_id_of(task: Task) -> str:
-    """RQ's id of the job of a task; "" if it is an ordinary task."""
-    is_job = task.spec.name == TASK_NAME  # not `task.name`, which `name_jobs` replaces
-    found = task.args.get("job") if is_job and isinstance(task.args, dict) else ""
-    return found if isinstance(found, str) else ""
-
-
-def find_job(job_id: str) -> Operation[RQJob]:
+async def find_job(engine: AsyncEngine, job_id: str) -> RQJob:
     """Reads a job with its error, for an id that no task has. Raises TaskNotFound."""
-    job = yield from read_job(job_id)
+    job = await read_job(engine, job_id)
     if job is None:
         raise TaskNotFound(
             f"There is no task and no RQ job with the id {job_id!r:.200}: it never existed, has "
@@ -144,7 +103,9 @@ def find_job(job_id: str) -> Operation[RQJob]:
             id=job_id,
         )
     if job.status == "failed":
-        entries = yield from try_command("XREVRANGE", rq_keys.results(job_id), "+", "-", "COUNT", 1)
+        entries = await try_command(
+            engine, "XREVRANGE", rq_keys.results(job_id), "+", "-", "COUNT", 1
+        )
         with suppress(*READ_ERRORS):
             flat = entries[0][1]
             packed = b64decode(dict(zip(flat[::2], flat[1::2], strict=True))[b"exc_string"])
@@ -152,31 +113,13 @@ def find_job(job_id: str) -> Operation[RQJob]:
     return job
 
 
-def current_task(job: RQJob) -> Operation[Task | None]:
+async def current_task(engine: AsyncEngine, job: RQJob) -> Task | None:
     """The task that has run the job since it was last enqueued, or runs it; None if none has."""
     with suppress(TaskNotFound, UnrecognizedData):
-        task = (yield from get_task(job.task)) if is_id(job.task) else None
+        task = (await engine.run(queries.get_task(job.task))).task if is_id(job.task) else None
         if task and job_id_of(task) == job.id and not is_continued(task):
             return task if (task.args or {}).get("enqueued_at") == job.enqueued_at else None
     return None
-
-
-def is_continued(task: Task) -> bool:
-    """Whether a task was cancelled only because its job went on in RQ."""
-    return task.state == "cancelled" and str(task.reason) in CONTINUED
-
-
-def read_time(text: bytes | None) -> int:
-    """Reads one of RQ's times, as milliseconds since 1970; 0 if it is none."""
-    with suppress(*READ_ERRORS):
-        return read_ms(int(datetime.fromisoformat((text or b"").decode()).timestamp() * 1000))
-    return 0
-
-
-def function_in_description(description: str) -> str:
-    """The function in RQ's default description, `jobs.add(1, 2)`; else "rq.job"."""
-    name, bracket, _ = description.partition("(")
-    return name if bracket and _FUNCTION.fullmatch(name) else TASK_NAME
 
 
 def _function_in_data(data: bytes) -> str:
@@ -190,7 +133,7 @@ def _function_in_data(data: bytes) -> str:
         elif start.startswith(b"\x80"):
             opcodes = islice(genops(start), 5)
             name = next((str(text) for code, text, _ in opcodes if "UNICODE" in code.name), "")
-    return name if _FUNCTION.fullmatch(name) else ""
+    return name if FUNCTION_NAME.fullmatch(name) else ""
 
 
 def _decompress(data: bytes, limit: int) -> bytes:

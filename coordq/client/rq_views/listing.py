@@ -1,5 +1,7 @@
 """Adds RQ's jobs to lists of tasks, and RQ's backlog to the statistics of queues."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Iterable
@@ -8,11 +10,20 @@ from typing import Final
 
 from coordq.client import arguments
 from coordq.client.operations import tasks
-from coordq.client.operations.operation import PAGE, Operation
 from coordq.client.rq_views import jobs
-from coordq.client.rq_views.jobs import RQJob, queue_of_tasks, try_command
+from coordq.client.rq_views.jobs import try_command
+from coordq.client.rq_views.rq_job import (
+    RQJob,
+    function_in_description,
+    is_continued,
+    job_id_of,
+    queue_of_tasks,
+    read_time,
+)
 from coordq.clock import redis_now_ms
 from coordq.engine import rq_keys
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE
 from coordq.work import queries
 from coordq.work.queue import NamespaceStats, merge_queues, read_queue
 from coordq.work.rq_jobs import TASK_NAME
@@ -27,54 +38,58 @@ _WAITING_IN: Final = {
 """Where RQ has the jobs without a task, by the state in which they are listed."""
 
 
-def list_with_jobs(
-    shards: int, kind: str, *, state: TaskState | None, queue: str, name: str, limit: int
-) -> Operation[list[Task]]:
-    """Like `list_tasks`, with RQ's jobs as `name_jobs` shows them. kind: as in `has_rq`."""
-    rq_queues = yield from _queue_names(kind)
+async def list_with_jobs(
+    engine: AsyncEngine, *, state: TaskState | None, queue: str, name: str, limit: int
+) -> list[Task]:
+    """Like `list_tasks`, with RQ's jobs as `name_jobs` shows them."""
+    rq_queues = await _queue_names(engine)
     if not rq_queues:
-        return (
-            yield from tasks.list_tasks(shards, state=state, queue=queue, name=name, limit=limit)
-        )
+        return await tasks.list_tasks(engine, state=state, queue=queue, name=name, limit=limit)
     arguments.wanted("task", name)
     task_queue = queue_of_tasks(queue) if queue in rq_queues else arguments.wanted("queue", queue)
     queues = sorted({queue, task_queue})
     found: list[Task] = []
     for wanted in tasks.LIST_ORDER if state is None else (state,):
         for one in queues:
-            for shard in range(shards):
-                found += yield from _named_tasks(shard, wanted, one, name, limit - len(found))
+            for shard in range(engine.shards):
+                found += await _named_tasks(
+                    engine, shard, wanted, one, name, limit=limit - len(found)
+                )
         for one in rq_queues if wanted in _WAITING_IN else ():
             if not queue or queue_of_tasks(one) in queues:
-                found += yield from _waiting_jobs(wanted, one, name, limit - len(found))
+                found += await _waiting_jobs(engine, wanted, one, name, limit - len(found))
     return found
 
 
-def _named_tasks(
-    shard: int, state: TaskState, queue: str, name: str, limit: int
-) -> Operation[list[Task]]:
+async def _named_tasks(
+    engine: AsyncEngine, shard: int, state: TaskState, queue: str, name: str, *, limit: int
+) -> list[Task]:
     found: list[Task] = []
     offset = 0
     while len(found) < limit:
-        page: queries.TaskPage = yield queries.list_tasks(
-            shard, state, queue=queue, offset=offset, limit=min(PAGE, max(50, limit))
+        page = await engine.run(
+            queries.list_tasks(
+                shard, state, queue=queue, offset=offset, limit=min(PAGE, max(50, limit))
+            )
         )
         if not page.scanned:
             break
         offset += page.scanned
-        runs = (one for one in page.tasks if not (jobs.job_id_of(one) and jobs.is_continued(one)))
-        found += [one for one in (yield from name_jobs(runs)) if _has_name(one, name)]
+        runs = (one for one in page.tasks if not (job_id_of(one) and is_continued(one)))
+        found += [one for one in await name_jobs(engine, runs) if _has_name(one, name)]
     return found[:limit]
 
 
-def _waiting_jobs(state: TaskState, queue: str, name: str, limit: int) -> Operation[list[Task]]:
+async def _waiting_jobs(
+    engine: AsyncEngine, state: TaskState, queue: str, name: str, limit: int
+) -> list[Task]:
     command, key = _WAITING_IN[state]
     found: list[Task] = []
     offset = 0
     while len(found) < limit:
-        ids = yield from try_command(command, key(queue), offset, offset + PAGE - 1)
+        ids = await try_command(engine, command, key(queue), offset, offset + PAGE - 1)
         for job_id in ids or ():
-            job = yield from jobs.read_job(job_id.decode(errors="replace"))
+            job = await jobs.read_job(engine, job_id.decode(errors="replace"))
             if job and _has_name(row := _as_task(job, queue, state), name):
                 found.append(row)
             if len(found) == limit:
@@ -89,20 +104,18 @@ def _has_name(task: Task, name: str) -> bool:
     return name in {"", task.name, task.spec.name}
 
 
-def name_jobs(listed: Iterable[Task]) -> Operation[list[Task]]:
+async def name_jobs(engine: AsyncEngine, listed: Iterable[Task]) -> list[Task]:
     """Shows the task of a job as that job: with RQ's id, and with the function's name.
 
     The task's own id moves to `args["task"]`. Ordinary tasks stay as they are.
     """
     named = []
     for task in listed:
-        if not (job_id := jobs.job_id_of(task)):
+        if not (job_id := job_id_of(task)):
             named.append(task)
             continue
-        job, args = (yield from jobs.read_job(job_id)), {**(task.args or {}), "task": task.id}
-        function = (
-            job.function if job else jobs.function_in_description(str(args.get("description")))
-        )
+        job, args = await jobs.read_job(engine, job_id), {**(task.args or {}), "task": task.id}
+        function = job.function if job else function_in_description(str(args.get("description")))
         named.append(replace(task, id=job_id, name=function, args=args))
     return named
 
@@ -129,30 +142,30 @@ def _as_task(job: RQJob, queue: str, state: TaskState) -> Task:
     )
 
 
-def add_backlog(kind: str, stats: NamespaceStats) -> Operation[NamespaceStats]:
-    """Counts RQ's queued and scheduled jobs in the queues of their tasks. kind: as in `has_rq`."""
+async def add_backlog(engine: AsyncEngine, stats: NamespaceStats) -> NamespaceStats:
+    """Counts RQ's queued and scheduled jobs in the queues of their tasks."""
     queues = {queue.name: queue for queue in stats.queues}
-    for rq_queue in (yield from _queue_names(kind)):
+    for rq_queue in await _queue_names(engine):
         name, key = queue_of_tasks(rq_queue), rq_keys.queue(rq_queue)
-        ready = (yield from try_command("LLEN", key)) or 0
-        scheduled = (yield from try_command("ZCARD", rq_keys.scheduled(rq_queue))) or 0
+        ready = await try_command(engine, "LLEN", key) or 0
+        scheduled = await try_command(engine, "ZCARD", rq_keys.scheduled(rq_queue)) or 0
         oldest_ms = -1
-        if ready and (first := (yield from try_command("LINDEX", key, 0))):
-            at = yield from try_command(
-                "HGET", rq_keys.job(first.decode(errors="replace")), "enqueued_at"
+        if ready and (first := await try_command(engine, "LINDEX", key, 0)):
+            at = await try_command(
+                engine, "HGET", rq_keys.job(first.decode(errors="replace")), "enqueued_at"
             )
-            oldest_ms = max(0, redis_now_ms() - since) if (since := jobs.read_time(at)) else -1
+            oldest_ms = max(0, redis_now_ms() - since) if (since := read_time(at)) else -1
         backlog = replace(read_queue(name, [], oldest_ms), ready=ready, scheduled=scheduled)
         queues[name] = merge_queues([queues[name], backlog]) if name in queues else backlog
     return replace(stats, queues=tuple(queues[name] for name in sorted(queues)))
 
 
-def _queue_names(kind: str) -> Operation[list[str]]:
+async def _queue_names(engine: AsyncEngine) -> list[str]:
     names: set[str] = set()
     cursor = 0
-    is_cluster = yield from jobs.is_cluster(kind)
+    is_cluster = await jobs.is_cluster(engine)
     while not is_cluster:
-        page = yield from try_command("SSCAN", rq_keys.queues(), cursor, "COUNT", PAGE)
+        page = await try_command(engine, "SSCAN", rq_keys.queues(), cursor, "COUNT", PAGE)
         cursor, members = (int(page[0]), page[1]) if page else (0, ())
         names |= {one.decode(errors="replace").removeprefix(rq_keys.queue("")) for one in members}
         if not cursor:

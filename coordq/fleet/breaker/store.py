@@ -216,3 +216,8 @@ def _view(subject: bytes, known: int, state: bytes, forced: bytes, *rest: Any) -
         set_by=who.decode(errors="replace"),
         reason=why.decode(errors="replace"),
     )
+
+
+def breaker_subject(agent: str) -> str:
+    """Returns the subject of an agent's breaker."""
+    return f"agent:{agent}"

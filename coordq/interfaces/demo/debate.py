@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import coordq
 from coordq import clock
-from coordq.client.sync_api.sessions import Session
+from coordq.client.async_api._sync.sessions import Session
 from coordq.errors import CoordqError, InvalidOption, WaitTimeout
 from coordq.interfaces.demo import debaters
 from coordq.interfaces.demo.debaters import NAMES, STAND_IN, arguments

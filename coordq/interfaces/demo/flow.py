@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from coordq.client.operations.operation import chunks
+from coordq.engine.call import chunks
 from coordq.work.flow.flow import Flow
 from coordq.work.flow.step import Step
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import coordq
 from coordq import clock
-from coordq.client.sync_api.flows import FlowHandle
+from coordq.client.async_api._sync.flows import FlowHandle
 from coordq.errors import FlowFailed
 from coordq.interfaces.demo.fleet import CONCURRENCY, POLL_S, START_S, DemoWorker
 from coordq.interfaces.demo.flow import audit_flow

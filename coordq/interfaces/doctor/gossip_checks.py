@@ -26,14 +26,15 @@ TCP_PROBES_SHARE: Final = 0.1
 
 def check_gossip(client: Client) -> Iterator[DoctorFinding]:
     """Joins, and asks each member for a report by UDP. Raises GossipUnreachable."""
-    from coordq.client.gossip_seeds import find_seeds
-    from coordq.client.operations.run_operation import run_operation
+    from coordq.client.operations._sync.gossip_seeds import find_seeds
     from coordq.engine.gossip.addresses import parse_seeds
     from coordq.engine.gossip.gossip_node import kinship_version
     from coordq.engine.gossip.values import member_name
     from coordq.fleet.gossip.local_member import LocalMember
 
-    registered = run_operation(client.engine, find_seeds(client.namespace))
+    registered = find_seeds(
+        client.engine,
+    )
     seeds = (*parse_seeds(settings.get("GOSSIP", "")), *registered.values())
     if not seeds:
         return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from operator import call
 from typing import TYPE_CHECKING
 
 from coordq import settings
@@ -31,22 +30,21 @@ def check_sqlite(client: Client) -> Iterator[DoctorFinding]:
 
 def check_cold_store(client: Client) -> Iterator[DoctorFinding]:
     """Whether this process reaches the fleet's cold store, and entries get there."""
-    from coordq.client.memory.cold_tier import ColdTier
-    from coordq.client.operations.run_operation import run_operation
+    from coordq.client.memory._sync.cold_tier import ColdTier
     from coordq.state.memory.tier_calls import IN_REDIS, tier_status
 
     engine = client.engine
     if not engine.run(tier_status()).used and settings.get("MEMORY_STORE") is None:
         return
-    cold = ColdTier(engine.address, call)
-    chosen = run_operation(engine, cold.chosen())
+    cold = ColdTier(engine)
+    chosen = cold.chosen()
     try:
-        _, status = run_operation(engine, cold.open())
+        _, status = cold.open()
         if chosen.store is not None:
             chosen.store.identity()
     finally:
         cold.close()
-    message = f"cold memory is in {run_operation(engine, cold.describe())}"
+    message = f"cold memory is in {cold.describe()}"
     grade: Grade = "ok"
     if status.warm > 1.2 * cold.limits.warm:
         grade = "warn"

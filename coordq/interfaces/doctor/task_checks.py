@@ -7,8 +7,7 @@ from contextlib import suppress
 from itertools import chain, count, islice
 from typing import TYPE_CHECKING, Final
 
-from coordq.client.claims.external_agents import active_claimants
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.claims._sync.external_agents import active_claimants
 from coordq.engine import keys
 from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.interfaces.doctor.finding import DoctorFinding, finding
@@ -57,7 +56,9 @@ def _unserved(client: Client) -> Iterator[DoctorFinding]:
 
 
 def _claimants(client: Client) -> set[Claimant]:
-    return run_operation(client.engine, active_claimants(client.namespace, client.engine.shards))
+    return active_claimants(
+        client.engine,
+    )
 
 
 def _why_unserved(

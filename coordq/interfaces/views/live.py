@@ -17,8 +17,7 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
-from coordq.client.operations.run_operation import run_operation
-from coordq.client.rq_views.listing import add_backlog, name_jobs
+from coordq.client.rq_views._sync.listing import add_backlog, name_jobs
 from coordq.clock import monotonic
 from coordq.interfaces.views.console import EscapingConsole, styled
 from coordq.interfaces.views.rates import fleet_lines, worker_notes
@@ -58,12 +57,12 @@ class TerminalDashboard:
     def draw(self, *, title: str = "") -> RenderableType:
         """The view as it is now."""
         engine = self._client.engine
-        stats = run_operation(engine, add_backlog(engine.address.kind, self._client.stats()))
+        stats = add_backlog(engine, self._client.stats())
         fleet = self._client.fleet.status()
         dead = (
             self._client.dead_letters.list(limit=DEAD_LETTERS_SHOWN) if stats.dead_letters else []
         )
-        dead = run_operation(engine, name_jobs(dead)) if engine.address.kind != "cluster" else dead
+        dead = name_jobs(engine, dead) if engine.address.kind != "cluster" else dead
         self._measure(stats)
         parts: list[RenderableType] = [
             styled(title or f"coordq {self._client.namespace}", style="bold"),

@@ -66,7 +66,7 @@ def task_rows(tasks: Iterable[Task]) -> list[Row]:
 
 def _task_note(task: Task) -> str:
     """The note of a task; for one of RQ's jobs, after its description."""
-    from coordq.client.rq_views.jobs import job_id_of
+    from coordq.client.rq_views.rq_job import job_id_of
 
     text = note(task.error, None if task.state.ended else task.worker)
     if not job_id_of(task):

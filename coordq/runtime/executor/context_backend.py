@@ -16,12 +16,11 @@ from functools import cached_property
 from typing import Any, Final, NoReturn, TypeVar
 
 from coordq.blocking_waits import blocking_call_hook
+from coordq.client.across_shards import flush_outbox
 from coordq.client.operations import tasks
-from coordq.client.operations.operation import chunks
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.client.task_builder import TaskBuilder
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import Call, chunks
 from coordq.errors import CoordqError, InvalidOption, StaleClaim, TaskCancelled
 from coordq.ids import child_id, shard_of
 from coordq.runtime.executor.input_loader import read_records
@@ -35,7 +34,6 @@ from coordq.work.flow.task_validation import CheckedTaskBuilder
 from coordq.work.handlers.durable_context import SpawnRequest
 from coordq.work.handlers.task_function import TaskFunction
 from coordq.work.options import to_seconds
-from coordq.work.shards.outbox import flush_outbox
 from coordq.work.shards.placement import check_shards_exist
 from coordq.work.spawn import announce_spawn, as_spawn, keep_tasks
 
@@ -119,10 +117,7 @@ class ContextBackend:
             plain, strict = enqueue(request, on_full=on_full), request.template.reject_duplicate
             return as_spawn(plain, claim.key, child, task_id, strict=strict)
 
-        receipt = await run_operation_async(
-            self._engine,
-            tasks.enqueue(self._engine.namespace, self._engine.shards, order, make_call),
-        )
+        receipt = await tasks.enqueue(self._engine, order, make_call)
         return receipt.id
 
     async def keep_tasks(self, claim: Any, ids: Sequence[str], /) -> None:
@@ -136,7 +131,7 @@ class ContextBackend:
     async def _flush_outbox(self, claim: Any, ids: Sequence[str]) -> None:
         """Pass on the outbox to the shards of these tasks now, as the next call depends on it."""
         for shard in set(map(shard_of, ids)) - {shard_of(claim.id)}:
-            await run_operation_async(self._engine, flush_outbox(shard_of(claim.id), shard))
+            await flush_outbox(self._engine, shard_of(claim.id), shard)
 
     async def add_tasks(
         self, claim: Any, steps: Sequence[PlannedStep], edges: Sequence[GrownEdge], /

@@ -12,7 +12,6 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.across_shards import by_shard
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments, UnrecognizedData
@@ -22,6 +21,7 @@ from coordq.work.checkpoints import get_checkpoints
 from coordq.work.claim import Claim
 from coordq.work.flow.resolve_inputs import INPUTS_MARKER, Plan, resolve
 from coordq.work.handlers.wait_state import read_saved_state
+from coordq.work.queries import by_shard
 
 Waiting = tuple[Claim, asyncio.Future[Claim]]
 

@@ -19,7 +19,8 @@ from coordq.bus.channel import BROADCAST
 from coordq.bus.message import Message
 from coordq.bus.receive import CRASHED, EVENTS, SUSPECT, TRACEBACK_SEPARATOR, ReceivedEntry
 from coordq.bus.session import SYSTEM, reply_to
-from coordq.client.prefetch_buffer import UNREADABLE, read_messages
+from coordq.client.prefetch_buffer import UNREADABLE
+from coordq.client.received_messages import read_messages
 from coordq.client.request_reply import PROPAGATED_ERRORS
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import CoordqError, ReadOnly, RedisFull, RedisUnreachable

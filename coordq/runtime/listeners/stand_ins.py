@@ -16,7 +16,6 @@ from coordq import clock
 from coordq.background_tasks import BackgroundTasks
 from coordq.bus.channel import mailbox
 from coordq.bus.message import Message
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.client.operations.topology import TopologyCache
 from coordq.engine import agent_keys, keys
 from coordq.engine.async_engine import AsyncEngine
@@ -47,13 +46,13 @@ class StandInTracker:
         """Mailbox of an absent agent -> ours, whose agent replaces it now."""
         self._ever_replaced: dict[str, str] = {}
         """The same for all since the start: messages taken for them may still be handled."""
-        self._topology = TopologyCache()
+        self._topology = TopologyCache(engine)
         self._tasks = BackgroundTasks()
 
     async def update_topology(self) -> None:
         """Read the topology, if it has changed."""
         if self._mailboxes:
-            await run_operation_async(self._engine, self._topology.compare(clock.monotonic()))
+            await self._topology.compare(clock.monotonic())
 
     def start(self) -> None:
         """Start to follow changes."""

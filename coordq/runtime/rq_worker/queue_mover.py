@@ -16,8 +16,8 @@ from rq.scheduler import RQScheduler
 from rq.serializers import resolve_serializer
 
 from coordq import settings
-from coordq.client.operations.run_operation import run_operation
-from coordq.client.operations.tasks import enqueue
+from coordq.client.operations._sync.shared_backlog import read_backlog
+from coordq.client.operations._sync.tasks import enqueue
 from coordq.engine.rq_redis import RedisError, check_same_database, is_outage, open_rq_redis
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, InvalidOption, QueueFull, RedisUnreachable, UnrecognizedData
@@ -28,7 +28,7 @@ from coordq.runtime.rq_worker.job_converter import JobConverter, NotMovable
 from coordq.suggestions import did_you_mean
 from coordq.work.enqueue import TaskRequest
 from coordq.work.rq_move import CHANGED, DUE, DUE_MARGIN_S, SEARCH_MAX, StoredRQJob, move_job
-from coordq.work.shards.backlog import read_backlog, size_of
+from coordq.work.shards.backlog import size_of
 
 PAGE: Final = 1000
 FULL: Final = "does not fit: the target queue is full"
@@ -198,7 +198,7 @@ class QueueMover:
                 self._check_dry_run(job, request)
             else:
                 call = partial(move_job, job)
-                run_operation(engine, enqueue(engine.namespace, engine.shards, request, call))
+                enqueue(engine, request, call)
         except QueueFull:
             self._is_full = True
             raise NotMovable(FULL) from None
@@ -211,7 +211,7 @@ class QueueMover:
         if is_due and self._redis.exists(self._lock):
             raise Conflict(DUE)
         queue, tasks = request.template.spec.queue, self._report.queued + self._report.scheduled
-        backlog = run_operation(self._engine, read_backlog(self._engine.shards, queue))
+        backlog = read_backlog(self._engine, queue)
         if not backlog.has_room(tasks + 1, self._moved_bytes + size_of(request)):
             raise QueueFull(FULL)
 

@@ -6,16 +6,15 @@ the slice's duration. A million tasks take some minutes, at a twentieth of a cor
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from coordq import clock
 from coordq.client.operations.audit import Audit
-from coordq.client.operations.operation import Operation, RedisCommand
-from coordq.engine.call import Call
 from coordq.runtime.supervisor.leader_service import ShardService
 from coordq.runtime.supervisor.term import LeadershipTerm
-from coordq.work.audit.checks import AuditFinding
+from coordq.work.audit.checks import AuditFinding, AuditReport
 
 SLICE_S: Final = 0.01
 PAUSE_FACTOR: Final = 19
@@ -26,28 +25,6 @@ FIRST_S: Final = 5.0
 _log = logging.getLogger("coordq.supervisor")
 
 
-class AuditRun:
-    """One audit of one shard, step by step."""
-
-    def __init__(self, term: LeadershipTerm, shard: int) -> None:
-        self.audit = Audit(term.engine.namespace, shard, epoch=term.epoch)
-        self._plan: Operation[Any] = self.audit.plan()
-        self._reply: Any = None
-
-    async def step(self, term: LeadershipTerm) -> bool:
-        """Make the next call; false if the audit is complete."""
-        try:
-            step = self._plan.send(self._reply)
-        except StopIteration:
-            return False
-        if isinstance(step, Call):
-            self._reply = await term.run(step)
-        else:
-            assert isinstance(step, RedisCommand)
-            self._reply = await term.engine.execute(step.shard, *step.words)
-        return True
-
-
 class Auditor(ShardService):
     """Audits every shard again and again. None of its work is urgent."""
 
@@ -56,13 +33,11 @@ class Auditor(ShardService):
     def __init__(self, *, every_s: float) -> None:
         super().__init__()
         self._every_s = every_s
-        self._runs: dict[int, AuditRun] = {}
         self._waited: set[int] = set()
         """Shards whose first pause is over."""
 
     def reset(self, term: LeadershipTerm) -> None:
         """Start all audits anew."""
-        self._runs.clear()
         self._waited.clear()
 
     async def run_on_shard(self, term: LeadershipTerm, shard: int) -> float:
@@ -70,18 +45,22 @@ class Auditor(ShardService):
         if shard not in self._waited:
             self._waited.add(shard)
             return min(self._every_s, FIRST_S)
-        # a run that fails is not continued: what it was about to compare is out of date by then
-        run = self._runs.pop(shard, None) or AuditRun(term, shard)
-        findings = run.audit.report.findings
-        began, logged, unfinished = clock.monotonic(), len(findings), True
-        while unfinished:
-            unfinished = await run.step(term)
-            self._log_repairs(findings[logged:])
-            logged = len(findings)
-            if unfinished and (took_s := clock.monotonic() - began) >= SLICE_S:
-                self._runs[shard] = run
-                return took_s * PAUSE_FACTOR
-        self._count(run)
+        began, logged = clock.monotonic(), 0
+
+        async def after_step(report: AuditReport) -> None:
+            nonlocal began, logged
+            self._log_repairs(report.findings[logged:])
+            logged = len(report.findings)
+            if (took_s := clock.monotonic() - began) >= SLICE_S:
+                self.counts["pauses"] += 1
+                await asyncio.sleep(took_s * PAUSE_FACTOR)
+                began = clock.monotonic()
+
+        audit = Audit(term.engine, shard, epoch=term.epoch, after_step=after_step)
+        try:
+            self._count(await audit.run())
+        finally:
+            self._log_repairs(audit.report.findings[logged:])
         return self._every_s
 
     def _log_repairs(self, findings: list[AuditFinding]) -> None:
@@ -89,8 +68,7 @@ class Auditor(ShardService):
             self.counts["repaired"] += 1
             _log.warning("repaired %s: %s", one.subject, one.problem)
 
-    def _count(self, run: AuditRun) -> None:
-        report = run.audit.report
+    def _count(self, report: AuditReport) -> None:
         self.counts["audits"] += 1
         self.counts["tasks_read"] += report.tasks
         self.counts["suspects"] += report.suspects

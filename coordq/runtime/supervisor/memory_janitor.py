@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Final
 
 from coordq import clock, settings
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine import keys
 from coordq.engine.memory import memory_keys
 from coordq.runtime.supervisor.leader_service import LeaderService
@@ -60,21 +58,21 @@ class MemoryJanitor(LeaderService):
         from coordq.state.memory import calls
 
         if self._tiers is None:
-            cold = ColdTier(term.engine.address, asyncio.to_thread)
-            self._tiers = cold, TierMover(cold, self.counts)
+            cold = ColdTier(term.engine)
+            self._tiers = cold, TierMover(term.engine, cold, self.counts)
         cold, mover = self._tiers
-        cold.epoch, run = str(term.epoch), partial(run_operation_async, term.engine)
+        cold.epoch = str(term.epoch)
         if not is_used:  # Redis may have lost all, and the store not
-            return PAGE_PAUSE_S if await run(mover.restore()) else UNUSED_S
+            return PAGE_PAUSE_S if await mover.restore() else UNUSED_S
         expired = await term.run(calls.expire())
-        purged = await run(cold.purge())
-        if await run(mover.is_due()) or clock.monotonic() >= self._maintained_at + MAINTAIN_S:
-            await run(mover.maintain())
+        purged = await cold.purge()
+        if await mover.is_due() or clock.monotonic() >= self._maintained_at + MAINTAIN_S:
+            await mover.maintain()
             self._maintained_at = clock.monotonic()
-        more = await run(mover.restore())
+        more = await mover.restore()
         wanted = await term.engine.execute(0, "HGET", memory_keys.memory_totals(root), "embedder")
         embedder = wanted and await asyncio.to_thread(self._load, wanted.decode(errors="replace"))
-        embedded = len(await run(cold.embed_some(embedder))) if embedder else 0
+        embedded = len(await cold.embed_some(embedder)) if embedder else 0
         self.counts.update(expire=expired, purge=purged, embed=embedded)
         return PAGE_PAUSE_S if expired or purged or more or embedded else CHECK_S
 

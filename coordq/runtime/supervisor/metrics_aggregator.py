@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, ClassVar, Final
 
 from coordq import clock
-from coordq.client.operations.operation import chunks
 from coordq.engine import keys
+from coordq.engine.call import chunks
 from coordq.errors import UnrecognizedData
 from coordq.fleet.leader_reports import set_leader_report
 from coordq.fleet.metrics import COUNTERS, RateMeter

@@ -11,7 +11,6 @@ from collections import Counter
 from dataclasses import replace
 from typing import ClassVar, Final, NamedTuple
 
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.client.operations.shared_backlog import find_room
 from coordq.errors import CoordqError, ReadOnly, RedisUnreachable, StaleEpoch
 from coordq.fleet.leader_events import add_leader_events
@@ -104,8 +103,8 @@ class Scheduler(ShardService):
             outcome = (await term.run(call)).outcome
             if outcome == "full" and term.shards > 1:
                 request = view.schedule.task_request(slot_ms or 0, shard=shard)
-                search = find_room(term.engine.namespace, term.shards, [request])
-                is_full = await run_operation_async(term.engine, search)
+                search = find_room(term.engine, [request])
+                is_full = await search
                 outcome = (await term.run(store.with_full_queue(call) if is_full else call)).outcome
             self.counts[outcome] += 1
             if outcome in {"full", "changed"}:

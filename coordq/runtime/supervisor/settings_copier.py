@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.fleet.store_binding import get_binding
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.term import LeadershipTerm
@@ -35,7 +34,7 @@ class SettingsCopier(LeaderService):
                 lambda one: one.wait_for_change(key, version, timeout_s=EVERY_S)
             ):
                 return 0.0
-        current = await run_operation_async(term.engine, fleet.refresh(epoch=term.epoch))
+        current = await fleet.refresh(epoch=term.epoch)
         if current is None:
             return EVERY_S
         self._version = current.version

@@ -18,7 +18,6 @@ from coordq.background_tasks import BackgroundTasks
 from coordq.client.consensus.election import Election, LeaderLease
 from coordq.client.consensus.fleet_store import TIMEOUT_S, FleetStore
 from coordq.client.consensus.register_scope import RegisterScope
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.durations import format_duration
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import Call
@@ -59,7 +58,7 @@ class StoreElection(LeaderElection):
         self._url = parse_store_url(url)
         self._store = open_store(url)
         self._store_id = ""
-        self._fleet = FleetStore(engine.namespace, lambda work: work(self._store))
+        self._fleet = FleetStore(engine, lambda work: work(self._store))
         scope = RegisterScope(self._store, self._fleet.key(""), TIMEOUT_S)
         self._election = Election(
             scope, "supervisors", holder=candidate.name, lease_s=self._lease_s
@@ -146,7 +145,7 @@ class StoreElection(LeaderElection):
         return lease
 
     async def _read_store_id(self) -> None:
-        self._store_id = await run_operation_async(self._engine, self._fleet.read_id(create=True))
+        self._store_id = await self._fleet.read_id(create=True)
 
     async def _watch_redis(self) -> None:
         """Keeps this supervisor listed, and returns when Redis does not answer."""

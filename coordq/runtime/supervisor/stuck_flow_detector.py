@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
 from coordq.client.operations import explain, flow_lookup
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine import keys
 from coordq.engine.schema import read_time
 from coordq.errors import NotFound, UnrecognizedData
@@ -114,7 +113,7 @@ class StuckFlowDetector(ShardService):
     async def _examine(self, term: LeadershipTerm, flow_id: str, idle: IdleFlow) -> None:
         """Examine one flow, and report what blocks it."""
         try:
-            view = await run_operation_async(term.engine, flow_lookup.get(flow_id, steps=True))
+            view = await flow_lookup.get_flow_view(term.engine, flow_id, steps=True)
             blocker = await self._find_blocker(term, view, idle)
         except (NotFound, UnrecognizedData):
             return  # it was deleted just now, or the auditor will repair it
@@ -136,8 +135,8 @@ class StuckFlowDetector(ShardService):
             return None
         waiting = await self._suspended(term, view)
         for step in blockers.oldest_steps(view, TaskState.READY):
-            plan = explain.explain_task(term.engine.namespace, term.shards, step.id)
-            why = await run_operation_async(term.engine, plan)
+            plan = explain.explain_task(term.engine, step.id)
+            why = await plan
             waiting.append(
                 (step, None if why.startswith(WAITS_ITS_TURN) else f"is ready, but: {why}")
             )

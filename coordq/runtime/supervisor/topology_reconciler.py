@@ -12,7 +12,6 @@ from typing import ClassVar, Final
 
 from coordq import clock
 from coordq.client.consensus import fleet_settings
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.errors import Conflict
 from coordq.fleet.agents import registry
 from coordq.fleet.agents.directory import AgentQuery, AgentView, Directory
@@ -74,6 +73,7 @@ class TopologyReconciler(LeaderService):
     ) -> None:
         """Set a topology in place of a version, unless somebody else has replaced that."""
         change = fleet_settings.set_topology(
+            term.engine,
             term.store,
             check_topology(topology),
             expected_version=version,
@@ -82,7 +82,7 @@ class TopologyReconciler(LeaderService):
             epoch=term.epoch,
         )
         try:
-            await run_operation_async(term.engine, change)
+            await change
         except Conflict:  # the next round reads the new one
             self.counts["conflicts"] += 1
         else:

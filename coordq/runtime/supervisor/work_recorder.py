@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 from coordq.client.memory.at_work.claim_preference import preferences, set_preference
 from coordq.client.memory.at_work.recorder_settings import get_settings
 from coordq.client.memory.at_work.track_records import read_stored
-from coordq.client.operations.agents import update_directory
-from coordq.client.operations.run_operation import run_operation_async
+from coordq.client.operations.agent_directory import update_directory
 from coordq.fleet.agents.directory import Directory
 from coordq.runtime.supervisor.leader_service import ShardService, Work
 from coordq.runtime.supervisor.term import LeadershipTerm
@@ -45,8 +44,10 @@ class WorkRecorder(ShardService):
         settings = await term.run(get_settings())
         self._active = settings.active
         if settings.head_start_ms:
-            records = await run_operation_async(term.engine, read_stored(term.engine.namespace))
-            await run_operation_async(term.engine, update_directory(self._directory))
+            records = await read_stored(
+                term.engine,
+            )
+            await update_directory(term.engine, self._directory)
             fields = await asyncio.to_thread(preferences, records, self._directory, settings.now_ms)
             for shard in range(term.shards):
                 await term.run(set_preference(term.epoch, shard, settings.head_start_ms, fields))
@@ -60,7 +61,7 @@ class WorkRecorder(ShardService):
             from coordq.client.memory.at_work.event_recorder import EventRecorder
 
             self._recorders[shard] = EventRecorder(
-                term.engine.namespace, shard, term.epoch, self._directory, self.counts
+                term.engine, shard, term.epoch, self._directory, self.counts
             )
-        has_more = await run_operation_async(term.engine, self._recorders[shard].record_page())
+        has_more = await self._recorders[shard].record_page()
         return 0 if has_more else EVENTS_EVERY_S

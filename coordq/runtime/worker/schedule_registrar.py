@@ -13,8 +13,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from coordq.client.operations import schedules
-from coordq.client.operations.operation import Operation
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import Conflict, CoordqError, InvalidInput, ScheduleNotFound
 from coordq.runtime.redis_outages import RefusalBackoff, last_call
@@ -62,33 +60,32 @@ class ScheduleRegistrar:
 
     async def store(self) -> None:
         """Stores what has changed. Raises the errors of the engine."""
-        await run_operation_async(self._engine, self._synchronize())
+        loaded, incarnation = self._loaded, self._incarnation()
+        declared, tasks = loaded
+        if loaded != self._stored:
+            await self._add(declared, may_replace=True)
+            await self._delete_undeclared(declared, tasks)
+        elif incarnation != self._stored_incarnation:  # Redis may have lost its data
+            await self._add(declared, may_replace=False)
+        elif declared and not self._leader_checked:
+            if not await schedules.has_scheduler(
+                self._engine,
+            ):
+                _log.warning("%s", schedules.NO_SUPERVISOR)
+            self._leader_checked = True
+        self._stored, self._stored_incarnation = loaded, incarnation
 
     async def flush(self) -> None:
         """Stores what a short-lived worker has not stored yet. Waits for a moment only."""
         if self._loaded[0] != self._stored[0]:
             await last_call(self.store(), "the schedules could not be stored", log=_log)
 
-    def _synchronize(self) -> Operation[None]:
-        loaded, incarnation = self._loaded, self._incarnation()
-        declared, tasks = loaded
-        if loaded != self._stored:
-            yield from self._add(declared, may_replace=True)
-            yield from self._delete_undeclared(declared, tasks)
-        elif incarnation != self._stored_incarnation:  # Redis may have lost its data
-            yield from self._add(declared, may_replace=False)
-        elif declared and not self._leader_checked:
-            if not (yield from schedules.has_scheduler()):
-                _log.warning("%s", schedules.NO_SUPERVISOR)
-            self._leader_checked = True
-        self._stored, self._stored_incarnation = loaded, incarnation
-
-    def _add(self, declared: dict[str, str], *, may_replace: bool) -> Operation[None]:
+    async def _add(self, declared: dict[str, str], *, may_replace: bool) -> None:
         for name, text in declared.items():
             try:
                 schedule = read_schedule(name, text.encode())
-                view = yield from schedules.add(
-                    self._engine.shards, schedule, paused=False, may_replace=may_replace
+                view = await schedules.add(
+                    self._engine, schedule, paused=False, may_replace=may_replace
                 )
             except (InvalidInput, ValueError) as error:
                 _log.warning("schedule %s is not stored: %s", name, error)
@@ -97,16 +94,18 @@ class ScheduleRegistrar:
             else:
                 _log.info("schedule %s is %s", name, view.change)
 
-    def _delete_undeclared(
+    async def _delete_undeclared(
         self, declared: dict[str, str], tasks: dict[str, list[str]]
-    ) -> Operation[None]:
-        for view in (yield from schedules.list_schedules(self._engine.shards)):
+    ) -> None:
+        for view in await schedules.list_schedules(
+            self._engine,
+        ):
             name, agent, task = view.name, view.schedule.declared_by, view.schedule.task
             if name in declared or agent not in tasks:
                 continue
             if task in tasks[agent]:
                 with suppress(ScheduleNotFound):
-                    yield from schedules.delete_schedule(self._engine.shards, name)
+                    await schedules.delete_schedule(self._engine, name)
                 _log.info("schedule %s is deleted: task %s no longer declares it", name, task)
             else:  # another worker may load more tasks of this agent
                 _log.warning(

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Final
 from uuid import uuid4
 
-from coordq.client.operations.operation import chunks
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.errors import CoordqError
 from coordq.fleet.agents.totals import AGENTS_PER_CALL, NO_RUNS, AgentTotals, add_agent_totals
 from coordq.runtime.worker.agent_counters import AgentSums

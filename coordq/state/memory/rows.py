@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from coordq.engine.memory.rows import MemoryRow
 from coordq.json_fields import read_json
 from coordq.state.memory.entry import MemoryEntry, StoredEntry
 from coordq.state.memory.records import read_consensus
-from coordq.stored_data import check_shape
+from coordq.stored_data import check_shape, read_each
 
 _RECORD: Final[dict[str, Any]] = {
     **dict.fromkeys(("id", "content", "type", "scope", "namespace", "tier"), str),
@@ -58,3 +58,8 @@ def _texts(value: object) -> Iterator[str]:
     elif isinstance(value, dict | list):
         for inner in value.values() if isinstance(value, dict) else value:
             yield from _texts(inner)
+
+
+def read_stored(rows: Sequence[MemoryRow]) -> list[StoredEntry]:
+    """The entries of rows; damaged ones are logged and left out."""
+    return read_each("memory entry", lambda _, row: from_row(row), ((row.id, row) for row in rows))

@@ -377,3 +377,15 @@ def set_queue_counters(
         *amounts,
     )
     return Call("work/set_queue_counters", shard, args, read)
+
+
+@dataclass(slots=True)
+class AuditReport:
+    """What an audit has found so far."""
+
+    tasks: int = 0
+    """Records that were read."""
+    suspects: int = 0
+    findings: list[AuditFinding] = field(default_factory=list)
+    unsettled: list[str] = field(default_factory=list)
+    """Queues that are too large for one call, and change too often for several."""

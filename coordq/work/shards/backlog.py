@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from coordq.engine.call import Call
-from coordq.ids import new_id, shard_of
+from coordq.errors import QueueFull
+from coordq.work.enqueue import queue_full_error
 
 if TYPE_CHECKING:  # only for annotations
     from coordq.work.enqueue import TaskRequest
@@ -35,65 +35,15 @@ def size_of(request: TaskRequest) -> int:
     return len(str(spec).encode()) + 1 + len(request.args)
 
 
-def read_backlog(shards: int, queue: str) -> Generator[Call[Any], Any, Backlog]:
-    """Read the backlog of all shards together."""
-    parts = []
-    for shard in range(shards):
-        part: Backlog = yield _call(shard, "read", queue)
-        parts.append(part)
-    return _total(parts)
-
-
-def rebalance(
-    shards: int, requests: Sequence[TaskRequest], version: int
-) -> Generator[Call[Any], Any, bool]:
-    """Divide the free room anew, first of all for these tasks of one queue and shard.
-
-    version: from `read_backlog`. Returns False if another caller has come between.
-    """
-    queue, target = requests[0].template.spec.queue, shard_of(requests[0].id)
-    parts: list[Backlog] = []
-    for shard in range(shards):
-        if (part := (yield _call(shard, "freeze", queue, version + 1))) is None:
-            return False
-        parts.append(part)
-    total, size = _total(parts), sum(map(size_of, requests))
-    tasks = _divide(total.max_backlog, [one.tasks for one in parts], target, len(requests))
-    sizes = _divide(total.max_bytes, [one.bytes for one in parts], target, size)
-    for shard in reversed(range(shards)):
-        yield _call(shard, "grant", queue, version + 1, (tasks[shard], sizes[shard]))
-    return True
-
-
-def shed_for(shards: int, request: TaskRequest) -> Generator[Call[Any], Any, bool]:
-    """Shed one less urgent task, if possible on the shard of this one. False: there is none."""
-    args = (*request.template.group_args[1:3], new_id())
-    for step in range(shards):
-        if (yield Call("shard/shed_task", (shard_of(request.id) + step) % shards, args, bool)):
-            return True
-    return False
-
-
-def _divide(bound: int, used: list[int], target: int, needed: int) -> list[int]:
-    """The target gets what it needs and half of the rest, as more tasks may be tied to it."""
-    free = bound - sum(used)
-    if free < 0:
-        return [0] * len(used)
-    each = max(0, free - needed) // 2 // len(used)
-    shares = [one + each for one in used]
-    shares[target] += bound - sum(shares)
-    return shares
-
-
-def _total(parts: Sequence[Backlog]) -> Backlog:
-    """While the bounds are being changed, the lower ones count."""
-    versions, tasks, sizes, *bounds = zip(*parts, strict=True)
-    lowest = (min(filter(None, values), default=0) for values in bounds)
-    return Backlog(max(versions), sum(tasks), sum(sizes), *lowest)
-
-
-def _call(
+def backlog_share(
     shard: int, action: str, queue: str, version: int = 0, share: tuple[int, int] = (0, 0)
 ) -> Call[Backlog | None]:
+    """Reads, freezes or grants a shard's share of the room in a queue."""
     args = (action, queue, version, *share)
     return Call("shard/backlog_share", shard, args, lambda row: Backlog(*row) if row else None)
+
+
+def full_error(backlog: Backlog, queue: str) -> QueueFull:
+    """Returns the error for a task that does not fit."""
+    facts = (backlog.tasks, backlog.max_backlog, backlog.bytes, backlog.max_bytes)
+    return queue_full_error((b"full", queue.encode(), *facts))

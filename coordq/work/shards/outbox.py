@@ -2,35 +2,10 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Generator, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Any
 
 from coordq.engine.call import Call
-
-PAGE: Final = 50
-"""As in shard/read_outbox."""
-
-_log = logging.getLogger("coordq.worker")
-
-
-def flush_outbox(
-    source: int, target: int, *, until_empty: bool = False
-) -> Generator[Call[Any], Any, int]:
-    """Pass on the entries that one shard has for another; returns how many.
-
-    until_empty: also all that are sent meanwhile, however long that takes.
-    """
-    amount, is_last = 0, False
-    entries = yield read_outbox(source, target)
-    while entries and not is_last:
-        applied, problems = yield apply_outbox(source, target, entries)
-        for problem in problems:
-            _log.error("skipped an outbox entry of shard %d for %d: %s", source, target, problem)
-        amount += len(entries)
-        is_last = len(entries) < PAGE and not until_empty
-        entries = yield read_outbox(source, target, applied=applied)
-    return amount
 
 
 def read_shards(members: Sequence[bytes], shards: int) -> list[int]:

@@ -18,7 +18,6 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache, partial
 from hashlib import blake2b
-from operator import call
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -28,11 +27,10 @@ import coordq
 from benchmarks.state.memory_quality import read_questions
 from benchmarks.state.postgres_server import MISSING, PostgresServer, find_postgres
 from coordq import clock, settings
-from coordq.client.memory.cold_tier import ColdTier
+from coordq.client.memory._sync.cold_tier import ColdTier
 from coordq.client.memory.memory_embedder import MemoryEmbedder
-from coordq.client.operations.operation import chunks
-from coordq.client.operations.run_operation import run_operation
 from coordq.engine import keys
+from coordq.engine.call import chunks
 from coordq.engine.memory.rows import MemoryRow, pack_vector
 from coordq.ids import new_id
 from coordq.similarity.embedder import CallableEmbedder
@@ -218,8 +216,8 @@ EMBEDDER: Final = CallableEmbedder(_embed, name="table", threshold=0.1)
 
 
 def _fill_cold(client: coordq.Client, numbers: range, *, vectors: bool) -> None:
-    cold = ColdTier(client.engine.address, call)
-    store, _ = run_operation(client.engine, cold.bind())
+    cold = ColdTier(client.engine)
+    store, _ = cold.bind()
     if store is None:
         raise AssertionError("the benchmark has no cold store")
     now_ms = clock.now_ms()

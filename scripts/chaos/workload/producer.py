@@ -26,8 +26,8 @@ from chaos.workload.retry import RETRY_S, retry_until_accepted
 from chaos.workload.shared_state import SharedStateThread
 from chaos.workload.tasks import PlannedTask, planned_tasks
 from coordq import clock
+from coordq.client.async_api._sync.tasks import TaskHandle
 from coordq.client.client import Client
-from coordq.client.sync_api.tasks import TaskHandle
 from coordq.errors import CoordqError, InvalidInput
 from coordq.work.options import unique_digest
 from coordq.work.shards.placement import LIMITS_SHARD

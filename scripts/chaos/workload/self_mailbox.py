@@ -20,9 +20,9 @@ from coordq.bus.consumer_group import ConsumerGroup
 from coordq.errors import AgentNotFound, GroupNotFound
 
 if TYPE_CHECKING:
+    from coordq.client.async_api._sync.delivery import Delivery
     from coordq.client.client import Client
-    from coordq.client.sync_api.delivery import Delivery
-    from coordq.client.sync_api.subscription import Subscription
+    from coordq.client.pairs.sync_subscription import Subscription
 
 BEFORE: Final = 2
 """Messages before the critical one."""

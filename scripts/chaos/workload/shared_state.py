@@ -27,10 +27,9 @@ from chaos.history.state_history import TOTAL
 from chaos.workload.producer_options import ProducerOptions
 from chaos.workload.retry import retry_until_accepted
 from coordq import clock
-from coordq.client.memory.cold_tier import ColdTier
-from coordq.client.memory.tier_mover import TierMover
-from coordq.client.operations.run_operation import run_operation
-from coordq.client.sync_api.state.plan import Plan
+from coordq.client.async_api.state._sync.plan import Plan
+from coordq.client.memory._sync.cold_tier import ColdTier
+from coordq.client.memory._sync.tier_mover import TierMover
 from coordq.errors import CoordqError, InvalidInput, MemoryEntryNotFound
 
 PLAN: Final = "release"
@@ -155,7 +154,7 @@ class _MemoryUser:
     def __init__(self, client: coordq.Client, journal: Journal, random: Random) -> None:
         self._engine, self._journal, self._random = client.engine, journal, random
         self._memory = client.memory.using("chaos", embedder="none")
-        self._mover = TierMover(ColdTier(client.engine.address, lambda call: call()))
+        self._mover = TierMover(client.engine, ColdTier(client.engine))
         self._ids: dict[int, str] = {}
 
     def use(self, number: int, *, newest: int) -> None:
@@ -166,7 +165,7 @@ class _MemoryUser:
                 self._call(kind, self._random.choice(recent))
         if number % CYCLE == 1:  # the leader does the same, but only once a minute
             with _may_fail():
-                run_operation(self._engine, self._mover.maintain())
+                self._mover.maintain()
 
     def _call(self, kind: str, fact: int) -> None:
         self._journal.write("memory-calling", kind, f"fact {fact}", monotonic_ms())

@@ -10,8 +10,8 @@ import pytest
 
 import coordq
 from coordq import Client
-from coordq.client.operations.agent_selection import breaker_subject
 from coordq.errors import AgentNotFound, CoordqError
+from coordq.fleet.breaker.store import breaker_subject
 
 pytestmark = pytest.mark.live
 

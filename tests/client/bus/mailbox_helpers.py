@@ -7,10 +7,10 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from coordq.bus.consumer_group import ConsumerGroup
+from coordq.client.async_api._sync.delivery import Delivery
+from coordq.client.async_api._sync.sessions import Session
 from coordq.client.client import Client, connect
-from coordq.client.sync_api.delivery import Delivery
-from coordq.client.sync_api.sessions import Session
-from coordq.client.sync_api.subscription import Subscription
+from coordq.client.pairs.sync_subscription import Subscription
 
 NAMES = ("ada", "bob", "eve")
 

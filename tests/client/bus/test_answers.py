@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.reply import Reply
+from coordq.client.async_api._sync.sessions import Session
 from coordq.client.client import Client
 from coordq.client.operations.sessions import SessionSpeaker
 from coordq.client.request_reply import ReplyCollector
-from coordq.client.sync_api.sessions import Session
 from coordq.engine import bus_keys, keys
 from coordq.errors import AnswerRestarted, InvalidMessage, SessionClosed, SessionFull, WaitTimeout
 from coordq.work.handlers.wait_state import SavedState, Waits

@@ -10,9 +10,9 @@ import pytest
 
 from coordq import CausalContext
 from coordq.causal_clock import MissingMessage
+from coordq.client.async_api._sync.delivery import Delivery
 from coordq.client.client import Client, connect
-from coordq.client.sync_api.delivery import Delivery
-from coordq.client.sync_api.subscription import Subscription
+from coordq.client.pairs.sync_subscription import Subscription
 from coordq.errors import ChannelFull, Conflict, CoordqError, GroupNotFound, RedisUnreachable
 from tests.client.bus.causal_helpers import LONG_TIMEOUT, now_ms, sharded, visibility_deadlines
 from tests.servers import Server

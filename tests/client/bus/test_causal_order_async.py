@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from coordq import CausalContext
-from coordq.client.async_api.subscription import AsyncSubscription
 from coordq.client.async_client import AsyncClient, connect_async
 from coordq.client.client import connect
 from coordq.client.operations.publish import new_message_id
+from coordq.client.pairs.async_subscription import AsyncSubscription
 from coordq.errors import Conflict
 from tests.client.bus.causal_helpers import LONG_TIMEOUT, sharded, visibility_deadlines
 from tests.waiting import wait_until_async

@@ -7,9 +7,10 @@ import math
 
 import pytest
 
+from coordq.client import prefetch_buffer
+from coordq.client._sync.prefetch_buffer import PrefetchBuffer
 from coordq.client.async_client import connect_async
 from coordq.client.client import Client, connect
-from coordq.client.prefetch_buffer import PrefetchBuffer
 from coordq.errors import RedisUnreachable
 from tests.proxy import LossyProxy
 
@@ -19,7 +20,8 @@ pytestmark = pytest.mark.live
 @pytest.fixture
 def _stale(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes prefetched messages stale, so that `receive` checks them with Redis first."""
-    monkeypatch.setattr(PrefetchBuffer, "stale_since", lambda _: math.inf)
+    for kind in (PrefetchBuffer, prefetch_buffer.PrefetchBuffer):
+        monkeypatch.setattr(kind, "stale_since", lambda _: math.inf)
 
 
 @pytest.mark.usefixtures("_stale")

@@ -11,7 +11,7 @@ import pytest
 import coordq
 from coordq.client.async_client import connect_async
 from coordq.client.client import Client
-from coordq.client.sync_api.subscription import Subscription
+from coordq.client.pairs.sync_subscription import Subscription
 from coordq.engine import bus_keys, keys
 from coordq.errors import AgentNotFound, ChannelFull
 from coordq.ids import created_ms, is_id, new_id, shard_of

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from coordq.client.async_api._sync.sessions import Session
 from coordq.client.client import Client
-from coordq.client.sync_api.sessions import Session
 from coordq.errors import (
     AgentNotFound,
     CoordqError,

@@ -8,7 +8,7 @@ import pytest
 
 from coordq.bus.session import cleanup_sessions
 from coordq.client.client import Client
-from coordq.client.sync_api.subscription import Subscription
+from coordq.client.pairs.sync_subscription import Subscription
 from coordq.engine import bus_keys, keys
 from coordq.errors import (
     NotParticipant,

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
+from itertools import count
 from typing import Any
 
 import pytest
 
+from coordq.client.async_api._sync.sessions import Session
 from coordq.client.client import Client
-from coordq.client.operations.operation import Operation
-from coordq.client.operations.run_operation import run_operation
-from coordq.client.operations.sessions import SessionSpeaker, ask
-from coordq.client.sync_api.subscription import Subscription
+from coordq.client.operations.sessions import SessionSpeaker
+from coordq.client.pairs.sync_subscription import Subscription
 from coordq.engine import bus_keys, keys
 from coordq.errors import (
     AskFailed,
@@ -29,6 +29,7 @@ from tests.client.bus.mailbox_helpers import (
     receive_one,
     three_mailboxes,
 )
+from tests.stepping import observed
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.live
@@ -175,24 +176,20 @@ def test_parts_sent_before_the_asker_waits_are_received(
     """The whole reply can be there before the asker starts to read."""
     sessions = open_session(client)
     parts: list[Any] = []
-    speaker, namespace = SessionSpeaker(sessions["ada"].id, "ada"), client.engine.namespace
-    operation = ask(namespace, speaker, "bob", "?", limit_s=60, on_part=parts.append)
+    steps = count()
 
-    def answered_at_once() -> Operation[Any]:
-        appended = yield next(operation)
-        question = mailboxes["bob"].receive(60)
-        assert question is not None
-        for part in ("one", "two"):
-            question.reply(part, more=True)
-        question.reply("all")
-        step = operation.send(appended)
-        try:
-            while True:
-                step = operation.send((yield step))
-        except StopIteration as stop:
-            return stop.value
+    def answer_after_the_question(_step: object) -> None:
+        if next(steps) == 1:
+            question = mailboxes["bob"].receive(60)
+            assert question is not None
+            for part in ("one", "two"):
+                question.reply(part, more=True)
+            question.reply("all")
 
-    assert run_operation(client.engine, answered_at_once()) == "all"
+    engine = observed(client.engine, answer_after_the_question)
+    asker = Session(engine, SessionSpeaker(sessions["ada"].id, "ada"))
+
+    assert asker.ask("bob", "?", timeout=60, on_part=parts.append) == "all"
     assert parts == ["one", "two"]
 
 
@@ -240,7 +237,7 @@ def test_an_error_reply_raises_in_the_asker(
         except AskFailed as error:
             errors.append(error)
 
-    asking = threading.Thread(target=ask)
+    asking = threading.Thread(target=OP_ask)
     asking.start()
     question = mailboxes["bob"].receive(60)
     assert question is not None

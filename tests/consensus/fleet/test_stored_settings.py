@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from coordq import Client, connect, connect_async
-from coordq.client.consensus.fleet_settings import set_topology
-from coordq.client.consensus.fleet_store import FleetStore
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.consensus._sync.fleet_settings import set_topology
+from coordq.client.consensus._sync.fleet_store import FleetStore
 from coordq.engine import keys
 from coordq.errors import Conflict, OutcomeUnknown, Refused, StaleEpoch, WrongConsensusStore
 from tests.consensus.fleet.binding import confirmation, empty_redis, expire_leader
@@ -23,14 +22,14 @@ NAMES = ["a", "b", "c"]
 
 def fleet_store(client: Client) -> FleetStore:
     """Returns the registers of a client's fleet."""
-    return FleetStore(client.namespace, client.consensus._on_store)
+    return FleetStore(client.engine, client.consensus._on_store)
 
 
 def elect(client: Client, epoch: int) -> None:
     """Does what a new leader does."""
-    store_id = run_operation(client.engine, fleet_store(client).read_id(create=True))
+    store_id = fleet_store(client).read_id(create=True)
     client.engine.run(confirmation(client, epoch, store_id=store_id))
-    run_operation(client.engine, fleet_store(client).refresh(epoch=epoch))
+    fleet_store(client).refresh(epoch=epoch)
 
 
 def settings(client: Client) -> tuple[Any, ...]:
@@ -109,10 +108,11 @@ def test_a_forgotten_agent_loses_its_overrides(client: Client) -> None:
 def test_a_former_leader_cannot_change_the_topology(client: Client) -> None:
     """The store is fenced like Redis."""
     elect(client, 2)
-    late = set_topology(fleet_store(client), None, expected_version=1, by="a", reason="", epoch=1)
 
     with pytest.raises(StaleEpoch):
-        run_operation(client.engine, late)
+        set_topology(
+            client.engine, fleet_store(client), None, expected_version=1, by="a", reason="", epoch=1
+        )
 
 
 def test_changes_in_lease_mode_are_adopted_again(client: Client) -> None:

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from coordq.client.async_api._sync.sessions import Session
 from coordq.client.client import Client
-from coordq.client.sync_api.sessions import Session
 from tests.runtime.conftest import NewWorker
 from tests.waiting import wait_until
 

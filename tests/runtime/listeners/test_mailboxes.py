@@ -9,8 +9,8 @@ import pytest
 from coordq import connect
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.reply import reply_address
+from coordq.client._sync.prefetch_buffer import UNREADABLE
 from coordq.client.client import Client
-from coordq.client.prefetch_buffer import UNREADABLE
 from coordq.engine import bus_keys, keys
 from tests.runtime.message_agents import NewListeningWorker, ReadNotes, dead_messages, replies, send
 from tests.servers import Server

@@ -13,7 +13,7 @@ import pytest
 from coordq.bus.consumer_group import ConsumerGroup
 from coordq.bus.message import Message
 from coordq.client.client import Client
-from coordq.client.sync_api.subscription import Subscription
+from coordq.client.pairs.sync_subscription import Subscription
 from tests.runtime.conftest import NewWorker
 from tests.runtime.worker_process import WorkerProcess
 from tests.waiting import wait_until

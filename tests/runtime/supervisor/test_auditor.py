@@ -80,18 +80,17 @@ async def _run(url: str, namespace: str, auditor: Auditor, times: int) -> list[f
 def test_auditor_pauses_longer_than_it_works(
     shard: ShardClient, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each run ends after a slice, here of one step, and asks for a pause many times as long."""
+    """After each slice, here of one step, it pauses many times as long."""
     monkeypatch.setattr(auditor_module, "SLICE_S", 0)
-    for _ in range(8):
-        shard.enqueue_requests(task_requests(500))
+    shard.enqueue_requests(task_requests(10))
     auditor = Auditor(every_s=60)
 
-    first, *pauses = asyncio.run(_run(redis_url, shard.engine.namespace, auditor, 6))
+    first, _ = asyncio.run(_run(redis_url, shard.engine.namespace, auditor, 2))
 
     assert first == auditor_module.FIRST_S
     assert auditor_module.PAUSE_FACTOR >= 19
-    assert all(0 < pause != 60 for pause in pauses)
-    assert auditor.counts["audits"] == 0
+    assert auditor.counts["pauses"] > 5
+    assert auditor.counts["audits"] == 1
 
 
 def test_next_audit_starts_after_the_configured_time(

@@ -5,20 +5,21 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from coordq.client.async_api.schedules import AsyncSchedulesAPI
 from coordq.client.client import Client
-from coordq.client.operations import schedules
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import StaleEpoch
 from coordq.runtime.supervisor.scheduler import AT_ONCE, CHECK_S, Scheduler
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.work.schedules import store
 from tests.runtime.conftest import NewSupervisor, NewWorker
+from tests.stepping import stepped
 from tests.waiting import wait_until
 from tests.work.schedule_client import HOUR_MS, ScheduleClient
 from tests.work.shard_client import ShardClient
@@ -359,8 +360,9 @@ def test_a_change_that_races_a_firing_does_not_repeat_it(
     """The client has read the occurrence as due, and would store it so."""
     schedule_client.add()
     miss_hours(schedule_client, 1)
-    pausing: Any = schedules.pause(1, "s", paused=True)
-    write = pausing.send(schedule_client.shard.run(next(pausing)))
+    api = AsyncSchedulesAPI(stepped(schedule_client.shard.engine), cast("Any", None))
+    pausing = api.pause("s")
+    write = pausing.send(schedule_client.shard.run(pausing.send(None)))
 
     lead(run_once)
 

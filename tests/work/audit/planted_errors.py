@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from coordq.client.operations.audit import AuditReport, run
+from coordq.client.operations._sync.audit import Audit
 from coordq.ids import new_id
+from coordq.work.audit.checks import AuditReport
 from tests.work.flow_client import FlowClient, after, step
 from tests.work.shard_client import ShardClient
 from tests.work.wait_helpers import suspended_task, wait
@@ -17,8 +17,7 @@ UNKNOWN_ID = "0000000000000000000000"
 
 def run_audit(shard: ShardClient, *, dry_run: bool = False) -> AuditReport:
     """One audit of the shard."""
-    (last,) = deque(run(shard.engine, dry_run=dry_run), maxlen=1)
-    return last
+    return Audit(shard.engine, dry_run=dry_run).run()
 
 
 def found_errors(report: AuditReport) -> list[tuple[str, str]]:

@@ -8,8 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq.client.operations.audit import AuditReport, run
+from coordq.client.operations._sync.audit import Audit
 from coordq.engine.sync_engine import open_engine
+from coordq.work.audit.checks import AuditReport
 from tests.work.consistency.test_queue_model import QueueMachine, random_operations
 from tests.work.consistency.test_races import enqueue_in_batches
 from tests.work.shard_client import ShardClient, task_request
@@ -20,8 +21,7 @@ class AuditedMachine(QueueMachine):
 
     def indexes_are_right(self) -> None:
         """The audit of the product finds nothing either."""
-        for report in run(self.engine, dry_run=False):
-            assert report.findings == []
+        assert Audit(self.engine).run().findings == []
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -49,7 +49,7 @@ class BackgroundAudits:
         try:
             with open_engine(url, namespace=namespace) as engine:
                 while not (self.reports and self._over.is_set()):
-                    *_, last = run(engine, dry_run=False)
+                    last = Audit(engine).run()
                     self.reports.append(last)
         except BaseException as error:  # noqa: BLE001 - shown by the test
             self.failure = error

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from coordq.client.operations.audit import run
+from coordq.client.operations._sync.audit import Audit
+from coordq.work.audit.checks import AuditReport
 from tests.work.audit.planted_errors import found_errors, run_audit
 from tests.work.shard_client import ShardClient, task_request, task_requests
 
@@ -70,11 +71,13 @@ def test_a_large_queue_that_changes_is_left_for_later(shard: ShardClient) -> Non
     """Pages of different times cannot be added up."""
     fill(shard, LARGE)
     shard.execute("HINCRBY", shard.key("queue:default"), "ready", 3)
-    steps = run(shard.engine, dry_run=False)
 
-    while (report := next(steps)) and report.unsettled == []:
-        shard.finish_one(shard.claim_only(), "succeeded")
-        shard.enqueue()  # so the queue stays large during the audit
+    def change(report: AuditReport) -> None:
+        if not report.unsettled:
+            shard.finish_one(shard.claim_only(), "succeeded")
+            shard.enqueue()  # so the queue stays large during the audit
+
+    report = Audit(shard.engine, after_step=change).run()
 
     assert report.unsettled == ["default"]
     assert shard.queue().ready == shard.execute("LLEN", shard.key("ready:default:2job")) + 3
@@ -86,9 +89,7 @@ def test_running_tasks_of_a_changing_queue_are_counted(shard: ShardClient) -> No
     fill(shard, LARGE)
     shard.execute("HINCRBY", shard.key("queue:default"), "running", 3)
 
-    found = [
-        found_errors(report) for report in run(shard.engine, dry_run=False) if shard.claim_only()
-    ][-1]
+    found = found_errors(Audit(shard.engine, after_step=lambda _: shard.claim_only()).run())
 
     assert [wrong.split()[0] for _, wrong in found] == ["running"]
 
@@ -99,9 +100,7 @@ def test_a_small_queue_is_counted_in_one_step(shard: ShardClient) -> None:
     shard.enqueue(queue="tiny")
     shard.execute("HINCRBY", shard.key("queue:tiny"), "ready", 3)
 
-    found = [
-        found_errors(report) for report in run(shard.engine, dry_run=False) if shard.claim_only()
-    ][-1]
+    found = found_errors(Audit(shard.engine, after_step=lambda _: shard.claim_only()).run())
 
     assert found == [("tiny", "ready was stored as 4, but is 1")]
 

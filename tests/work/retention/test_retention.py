@@ -8,8 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coordq.client.operations import dead_letters
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.async_api._sync.dead_letters import DeadLettersAPI
 from coordq.engine.scripts import lua_root
 from coordq.work.claim import Claim
 from coordq.work.cleanup import ScanCursor, cleanup
@@ -85,7 +84,7 @@ def test_a_purge_says_what_it_has_kept(
     flow = flows.start(first, step("other"))
     shard.finish_one(shard.claim_by_id(first.id), "failed")
 
-    assert run_operation(shard.engine, dead_letters.purge([first.id], None)) == 0
+    assert DeadLettersAPI(shard.engine).purge(first.id) == 0
     assert f"kept 1 dead letter for unfinished work (flow {flow.id})" in caplog.text
 
 

@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from coordq.client.operations import tasks
-from coordq.client.operations.run_operation import run_operation
+from coordq.client.client import Client
 from coordq.errors import QueueFull, SpawnKeyReused, StaleClaim, TaskCancelled
 from coordq.work.claim import Claim
 from coordq.work.flow import store
@@ -114,7 +113,7 @@ def test_a_cancel_reaches_any_depth_and_number(
         assert shard.queue().ready > 0
         run_due(shard)
     else:
-        run_operation(shard.engine, tasks.cancel(shard.engine.namespace, 1, parent.id, "enough"))
+        Client(shard.engine).tasks.cancel(parent.id, reason="enough")
 
     assert (shard.queue().ready, shard.queue().cancelled) == (0, 400)
     shard.finish_one(parent, "cancelled")

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from coordq import Client
-from coordq.client.operations.audit import run
-from coordq.client.operations.run_operation import run_operation
+from coordq.client._sync.across_shards import flush_outbox
+from coordq.client.operations._sync.audit import Audit
 from coordq.ids import shard_of
 from coordq.work.claim import Claim
-from coordq.work.shards.outbox import flush_outbox, read_shards
+from coordq.work.shards.outbox import read_shards
 from coordq.work.shards.permits import claim_permitted, grant_permits
 from tests.work.shard_client import ShardClient, claim_request
 
@@ -35,7 +35,7 @@ class ShardedNamespace:
             for target in read_shards(shard.execute("SMEMBERS", shard.key("outboxes")), SHARDS)
         ]:
             for pair in pairs:
-                run_operation(self.client.engine, flush_outbox(*pair))
+                flush_outbox(self.client.engine, *pair)
 
     def claim(self, shard: int, want: int = 100) -> list[Claim]:
         """Claim on one shard, with permits."""
@@ -78,5 +78,5 @@ class ShardedNamespace:
     def audit(self) -> None:
         """Assert that `coordq audit` finds nothing."""
         for shard in range(SHARDS):
-            *_, report = run(self.client.engine, dry_run=True, shard=shard)
+            report = Audit(self.client.engine, shard, dry_run=True).run()
             assert not report.findings

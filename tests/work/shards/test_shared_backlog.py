@@ -10,12 +10,13 @@ from random import Random
 import pytest
 
 from coordq import Client, new_id
+from coordq.client.operations.shared_backlog import rebalance, shed_for
 from coordq.engine.async_engine import open_async_engine
 from coordq.errors import QueueFull
 from coordq.runtime.supervisor.scheduler import Scheduler
 from coordq.runtime.supervisor.term import LeadershipTerm
-from coordq.work.shards.backlog import rebalance, shed_for
 from coordq.work.shards.placement import shard_of_schedule
+from tests.stepping import stepped
 from tests.waiting import wait_until
 from tests.work.shard_client import task_request
 from tests.work.shards.sharded_namespace import SHARDS, ShardedNamespace
@@ -56,8 +57,9 @@ def test_a_frozen_producer_neither_keeps_nor_doubles_room(
 ) -> None:
     """It stops after any call, and goes on when another has the room. Each call arrives twice."""
     shards.client.queues.set("default", max_backlog=1)
-    frozen, key = rebalance(SHARDS, [task_request(shard=2)], 1), shards[0].key("queue:default")
-    call = next(frozen)
+    frozen = rebalance(stepped(shards.client.engine), [task_request(shard=2)], 1)
+    key = shards[0].key("queue:default")
+    call = frozen.send(None)
     with suppress(StopIteration):
         for done in range(2 * SHARDS):
             if done == calls:
@@ -108,7 +110,7 @@ def test_an_urgent_task_sheds_one_of_another_shard(shards: ShardedNamespace) -> 
 def test_a_repeated_call_sheds_once(shards: ShardedNamespace) -> None:
     """Its reply was lost."""
     ids = [shards[0].enqueue(priority="low") for _ in range(2)]
-    call = next(shed_for(SHARDS, task_request()))
+    call = shed_for(stepped(shards.client.engine), task_request()).send(None)
 
     assert [shards[0].run(call) for _ in range(2)] == [True, True]
     assert [shards.state(one) for one in ids] == ["ready", "failed"]

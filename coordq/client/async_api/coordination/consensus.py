@@ -1,5 +1,7 @@
 """`client.consensus`: leader elections, a registry and ordered logs in a consensus store."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -10,7 +12,6 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from coordq import clock
-from coordq.client.async_api.concurrency import sleep
 from coordq.client.async_api.coordination.consensus_log import AsyncConsensusLog
 from coordq.client.async_api.coordination.consensus_runner import AsyncConsensusRunner
 from coordq.client.async_api.coordination.leader_term import AsyncLeaderTerm
@@ -20,6 +21,7 @@ from coordq.client.consensus.election import Election, LeaderLease
 from coordq.client.consensus.register_scope import ConflictRetries, internal_prefix
 from coordq.client.consensus.registry import ReplicatedRegistry
 from coordq.client.consensus.store_connections import ScopeAddress, StoreConnections
+from coordq.client.pairs.async_concurrency import sleep
 from coordq.consensus.election import LeaderInfo
 from coordq.consensus.registry import RegistryEntry
 from coordq.consensus.store import ConsensusStatus, ConsensusStoreProtocol, VoterStatus

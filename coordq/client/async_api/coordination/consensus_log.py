@@ -1,5 +1,7 @@
 """An ordered log in the consensus store."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -53,7 +55,7 @@ class AsyncConsensusLog:
 
     async def last_index(self) -> int:
         """Returns the index of the newest entry, trimmed or not; 0 if there never was one."""
-        return (await self._run(LogSlots.find_end)).last_index
+        return (await LogSlots.find_end).last_index
 
     def read(
         self,
@@ -76,9 +78,9 @@ class AsyncConsensusLog:
         return self._read(after, deadline_after(timeout) if follow else None)
 
     async def _read(self, after: int | None, deadline: float | None) -> AsyncIterator[LogEntry]:
-        cursor = await self._run(partial(LogCursor.open, after=after))
+        cursor = await partial(LogCursor.open, after=after)
         step = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
-        while (entries := await self._run(step)) is not None:
+        while (entries := await step) is not None:
             for entry in entries:
                 yield entry
 
@@ -87,4 +89,4 @@ class AsyncConsensusLog:
 
         Raises InvalidOption for an index after the end, NoMajority, OutcomeUnknown.
         """
-        await self._run(partial(LogSlots.trim, through=whole("through", through)))
+        await partial(LogSlots.trim, through=whole("through", through))

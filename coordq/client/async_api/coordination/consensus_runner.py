@@ -1,12 +1,14 @@
 """Runs the calls of `client.consensus`, its groups, logs and terms on shared connections."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from coordq.client.async_api.loop_runner import AsyncLoopRunner
 from coordq.client.consensus.store_connections import StoreConnections
+from coordq.client.pairs.async_loop_runner import AsyncLoopRunner
 from coordq.consensus.store import ConsensusStoreProtocol
 from coordq.engine.loop_local import LoopLocal
 

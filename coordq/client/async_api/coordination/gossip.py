@@ -1,5 +1,7 @@
 """`client.gossip`: who is alive, and small messages, from member to member without Redis."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import math
@@ -8,8 +10,8 @@ from typing import Final, Self
 
 from coordq import clock, settings
 from coordq.client import arguments
-from coordq.client.async_api.concurrency import run_in_thread, sleep
 from coordq.client.gossip_seeds import read_seeds
+from coordq.client.pairs.async_concurrency import run_in_thread, sleep
 from coordq.engine.gossip.addresses import parse_seeds
 from coordq.engine.gossip.gossip_node import GossipSubscription
 from coordq.engine.gossip.values import GossipEvent, GossipMember

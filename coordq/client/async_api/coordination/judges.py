@@ -1,5 +1,7 @@
 """`client.judges`: the signed list of judges, in the consensus store or in a file."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -7,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coordq import settings
-from coordq.client.async_api.concurrency import run_in_thread
 from coordq.client.judge_files import change_judge_list, create_key, read_judge_list, read_key
+from coordq.client.pairs.async_concurrency import run_in_thread
 from coordq.consensus.byzantine.encoding import canonical_json
 from coordq.consensus.byzantine.evidence import Evidence
 from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList

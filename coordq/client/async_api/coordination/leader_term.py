@@ -1,5 +1,7 @@
 """The term of an elected leader."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from contextlib import suppress
@@ -7,10 +9,10 @@ from datetime import timedelta
 from typing import Final
 
 from coordq import clock
-from coordq.client.async_api.concurrency import sleep
 from coordq.client.async_api.coordination.consensus_runner import AsyncConsensusRunner
 from coordq.client.consensus.arguments import deadline_after
 from coordq.client.consensus.election import LeaderLease
+from coordq.client.pairs.async_concurrency import sleep
 from coordq.errors import ClientClosed
 
 CHECK_EVERY_S: Final = 0.05

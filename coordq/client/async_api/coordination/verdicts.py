@@ -1,5 +1,7 @@
 """`client.verdicts`: verified results of judges, their records, and evidence against them."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -9,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordq import clock
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.operations.tasks import get_task
 from coordq.client.result import result_of
 from coordq.consensus.byzantine.evidence import Evidence
 from coordq.consensus.byzantine.judge_list import JudgeList
@@ -21,6 +22,7 @@ from coordq.errors import Conflict, InvalidCertificate, InvalidEvidence, Unrecog
 from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.stored_data import log_unreadable
+from coordq.work import queries
 from coordq.work.enqueue import TaskRequest
 from coordq.work.flow.result_refs import FROM
 from coordq.work.payload import dump_args
@@ -52,7 +54,7 @@ class AsyncVerdictsAPI(AsyncAPIBase):
         Raises TaskNotFound, TaskFailed, TaskCancelled, InvalidCertificate, InvalidOption for a task
         without a quorum, and Conflict for one that has not ended.
         """
-        task = await self._run(get_task(task_id))
+        task = (await self._engine.run(queries.get_task(task_id))).task
         has_inputs = task.spec.flow and FROM in (task.args or ())
         request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
         if not task.state.ended:

@@ -1,9 +1,12 @@
 """`client.memory`: what agents decided, tried and learned."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 # ruff: noqa: A002, PLR0917 - `type` and the other arguments are the fields of an entry
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
@@ -12,18 +15,21 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
-from coordq.client.async_api.concurrency import per_loop, run_in_thread
 from coordq.client.async_api.state.memory_at_work import AsyncMemoryAtWork
 from coordq.client.async_api.state.memory_index import AsyncMemoryIndex
-from coordq.client.memory import operations
 from coordq.client.memory.at_work import task_summaries
+from coordq.client.memory.at_work.recorder_settings import forget_summary
 from coordq.client.memory.cold_tier import STORE_ERRORS, ColdTier
 from coordq.client.memory.memory_embedder import MemoryEmbedder
 from coordq.client.memory.search import LIMIT_MAX, MemorySearch
 from coordq.client.memory.tier_mover import TierMover
+from coordq.client.pairs.async_concurrency import per_loop, run_in_thread
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call
+from coordq.engine.call import PAGE, Call
+from coordq.engine.memory import memory_keys
 from coordq.engine.memory.rows import MemoryRow, RowFilter
+from coordq.engine.replication import replicated
 from coordq.errors import (
     InvalidMemoryEntry,
     InvalidOption,
@@ -31,6 +37,7 @@ from coordq.errors import (
     MemoryFull,
     NotReplicated,
     ReadOnly,
+    RedisAccessDenied,
     RedisFull,
 )
 from coordq.ids import is_id
@@ -43,6 +50,7 @@ from coordq.state.memory.records import ConsensusRecord, ExpertVote
 from coordq.state.memory.retention import TierExplanation
 from coordq.state.memory.rule import TASK_EVENT_TAG
 from coordq.state.memory.validation import GLOBAL, TIERS, TYPES, check_choice, one_or_many
+from coordq.stored_data import read_each, read_int
 
 T = TypeVar("T")
 EMBED_S: Final = 0.25
@@ -58,8 +66,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     def __init__(self, engine: AsyncEngine) -> None:
         super().__init__(engine)
         self._index = per_loop(lambda: AsyncMemoryIndex(engine))
-        self._cold = ColdTier(engine.address, run_in_thread)
-        self._mover = TierMover(self._cold)
+        self._cold = ColdTier(engine)
+        self._mover = TierMover(engine, self._cold)
         self._embedder = MemoryEmbedder()
         self._memory_namespace = "default"
         self._agent: str | None = None
@@ -130,14 +138,14 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     ) -> AddedEntry:
         added = await self._with_room(calls.add(entry, ttl=ttl, supersedes=supersedes))
         if self._mover.is_overdue(added):
-            await self._run(self._mover.make_room())
+            await self._mover.make_room()
         return added
 
     async def _with_room(self, call: Call[T]) -> T:
         try:
             return await self._engine.run(call)
         except MemoryFull:
-            await self._run(self._mover.make_room())
+            await self._mover.make_room()
             return await self._engine.run(call)
 
     async def get(self, entry_id: str, /) -> MemoryEntry:
@@ -146,18 +154,18 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         It counts no use. Raises MemoryEntryNotFound, ColdStoreUnreachable, WrongColdStore.
         """
         found = await self._engine.run(calls.read([validation.check_id(entry_id)]))
-        return found[0].entry if found else await self._run(self._cold.get(entry_id))
+        return found[0].entry if found else await self._cold.get(entry_id)
 
     async def explain(self, entry_id: str, /) -> TierExplanation:
         """Says why an entry is in its tier, and how strong it is. Raises the errors of `get`."""
-        return await self._run(self._cold.explain(await self.get(entry_id)))
+        return await self._cold.explain(await self.get(entry_id))
 
     async def adopt_cold_store(self) -> None:
         """Makes this client's cold store the fleet's, after the old one is lost.
 
         Entries in the old store are no longer found. A restored backup of it needs no such call.
         """
-        await self._run(self._cold.bind(force=True))
+        await self._cold.bind(force=True)
 
     async def forget(self, entry_id: str, /) -> bool:
         """Removes an entry from all tiers, for all clients. Returns whether there was one.
@@ -168,24 +176,45 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         Where Redis has a replica, it waits for that. Raises NotReplicated if none confirms, and
         behind Sentinel also if none is connected: the entry is gone, but a failover may undo that.
         """
-        sentinel = self._engine.address.kind == "sentinel"
-        forgetting = partial(operations.forget, entry_id, needs_replica=sentinel)
         if is_id(validation.check_forgettable_id(entry_id)):
-            ended = await self._run(task_summaries.ended_version(entry_id))
-            return await self._run(forgetting(task_summaries.forget(entry_id, ended)))
+            ended = await task_summaries.ended_version(self._engine, entry_id)
+            return await self._forget_confirmed(entry_id, forget_summary(entry_id, ended))
         await self._forget_outcome(entry_id)  # first: the wait for the replica then covers both
         try:
-            found, version = await self._run(forgetting(calls.forget(entry_id)))
+            found, version = await self._forget_confirmed(entry_id, calls.forget(entry_id))
         except NotReplicated:
-            await self._run(self._cold.forget(entry_id))
+            await self._cold.forget(entry_id)
             raise
         if version:
-            await self._run(self._cold.forget(entry_id))
+            await self._cold.forget(entry_id)
         return found
+
+    async def _forget_confirmed(self, entry_id: str, call: Call[T]) -> T:
+        """Runs a call that forgets; where Redis has a replica, waits for it. Raises NotReplicated.
+
+        needs_replica: behind Sentinel, where a master without one may have been replaced by it.
+        """
+        result: T
+        try:
+            result, confirmed = await self._engine.run(replicated(call, lambda *both: both))
+        except NotReplicated:
+            result, confirmed = (
+                await self._engine.run(call),
+                self._engine.address.kind != "sentinel",
+            )
+        except (InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
+            result, confirmed = await self._engine.run(call), True
+        if not confirmed:
+            raise NotReplicated(
+                f"The memory entry {entry_id} is forgotten, but no replica has confirmed that, so "
+                "a failover may bring it back. Check the replicas, and forget it again.",
+                ids=[entry_id],
+            )
+        return result
 
     async def _forget_outcome(self, entry_id: str) -> None:
         """Else the summary of a task would take the place of a rule's entry in `past_work`."""
-        if not await self._run(operations.has_tag(self._namespace, entry_id, TASK_EVENT_TAG)):
+        if not await self._has_tag(entry_id, TASK_EVENT_TAG):
             return
         try:
             data = (await self.get(entry_id)).data
@@ -193,7 +222,13 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
             return
         task_id, version = str(data.get("task_id")), data.get("version")
         if data.get("event") in task_summaries.OUTCOMES and isinstance(version, int):
-            await self._engine.run(task_summaries.forget(task_id, version))
+            await self._engine.run(forget_summary(task_id, version))
+
+    async def _has_tag(self, entry_id: str, tag: str) -> bool:
+        """Whether an entry of any tier has a tag. It does not need the cold store."""
+        key = memory_keys.memory_known(keys.root(self._namespace, calls.SHARD))
+        state = await self._engine.execute(calls.SHARD, "HGET", key, entry_id)
+        return tag.encode() in (state or b"").rpartition(b" ")[2].split(b",")
 
     async def supersede(
         self,
@@ -233,7 +268,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
                 field="content",
             )
         added = await self._store(entry, ttl, old.id)
-        await self._run(self._mover.update_row(old.id))
+        await self._mover.update_row(old.id)
         return added
 
     async def search(
@@ -264,7 +299,9 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
             min_importance=validation.check_fraction("min_importance", min_importance),
         )
         chosen = tuple({check_choice("tiers", tier, TIERS) for tier in one_or_many(tiers)})
-        return await self._search(MemorySearch(text, where, limit, chosen or TIERS, count_use))
+        return await self._search(
+            MemorySearch(text, where, limit, chosen or TIERS, count_use=count_use)
+        )
 
     async def _search(self, search: MemorySearch) -> list[MemoryEntry]:
         validation.check_text("text", search.text, may_be_empty=True)
@@ -285,8 +322,8 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
                     await self._embed_rows(unembedded)
                 continue
             if "cold" in search.tiers:
-                await self._run(self._cold.collect(search))
-            if await self._run(search.confirm()):
+                await self._cold.collect(search)
+            if await search.confirm(self._engine):
                 return search.found
 
     async def embed(self) -> int:
@@ -301,7 +338,7 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
         if await run_in_thread(self._embedder.load):
             while ids := await self._embed_some() - done:
                 done |= ids
-            while ids := await self._run(self._cold.embed_some(self._embedder)) - done:
+            while ids := await self._cold.embed_some(self._embedder) - done:
                 done |= ids
         return len(done)
 
@@ -377,18 +414,46 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
 
     async def stats(self) -> MemoryStats:
         """Returns the number of entries in this namespace by tier and type, and how it ranks."""
-        counts = await self._run(operations.count_by(self._namespace, self._memory_namespace))
+        counts = await self._count_by(self._memory_namespace)
         hot, warm, cold = (counts["tier"].get(tier, 0) for tier in TIERS)
-        store = await self._run(self._cold.describe())
+        store = await self._cold.describe()
         return MemoryStats(hot, warm, cold, counts["type"], self._embedder.ranking, store)
+
+    async def _count_by(self, wanted: str | None) -> dict[str, dict[str, int]]:
+        """Counts the entries of one or all namespaces by `namespace`, `scope`, `type` and `tier`.
+
+        fleet: the namespace of the client.
+        """
+        with suppress(ReadOnly):
+            while await self._engine.run(calls.expire()):
+                pass
+        key = memory_keys.memory_counts(keys.root(self._namespace, calls.SHARD))
+        stored: dict[bytes, bytes] = {}
+        cursor = None
+        while cursor != 0:
+            reply = await self._engine.execute(
+                calls.SHARD, "HSCAN", key, cursor or 0, "COUNT", PAGE
+            )
+            cursor = int(reply[0])
+            stored.update(zip(reply[1][::2], reply[1][1::2], strict=True))
+        totals = {name: Counter[str]() for name in ("namespace", "scope", "type", "tier")}
+
+        def read(group: bytes, count: bytes) -> tuple[dict[str, str], int]:
+            return dict(zip(totals, group.decode().split(" "), strict=True)), read_int(count, 0)
+
+        for group, count in read_each("memory counter", read, stored.items()):
+            if wanted in (None, group["namespace"]):
+                for name, value in group.items():
+                    totals[name][value] += count
+        return {name: dict(sorted(counter.items())) for name, counter in totals.items()}
 
     async def namespaces(self) -> dict[str, int]:
         """Returns the namespaces of the memory that have entries, and how many."""
-        return (await self._run(operations.count_by(self._namespace, None)))["namespace"]
+        return (await self._count_by(None))["namespace"]
 
     async def scopes(self) -> dict[str, int]:
         """Returns the scopes of this namespace that have entries, and how many."""
-        counts = await self._run(operations.count_by(self._namespace, self._memory_namespace))
+        counts = await self._count_by(self._memory_namespace)
         return counts["scope"]
 
     async def close(self) -> None:

@@ -1,34 +1,51 @@
 """The methods of `client.memory` that are about tasks, agents and plans."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.async_api.concurrency import run_in_thread
 from coordq.client.memory.at_work import (
-    fleet_state,
     plan_snapshots,
     recorder_settings,
     task_summaries,
     track_records,
 )
 from coordq.client.memory.at_work.assignment import Assignment
-from coordq.client.memory.at_work.task_entries import storable
+from coordq.client.memory.at_work.run_outcomes import AgentResolver
+from coordq.client.memory.at_work.task_entries import (
+    describe,
+    ended_entry,
+    merge_past_work,
+    storable,
+)
 from coordq.client.operations import agents
+from coordq.client.operations.agent_directory import update_directory
+from coordq.client.operations.tasks import list_tasks
+from coordq.client.pairs.async_concurrency import run_in_thread
+from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.errors import CoordqError, ReadOnly, RedisFull
-from coordq.fleet.agents.directory import AgentView, Directory
+from coordq.fleet.agents.directory import OUTSIDE, AgentView, Directory
 from coordq.fleet.agents.track_record import TrackRecord
+from coordq.ids import shard_of
 from coordq.names import check_name
 from coordq.number_validation import whole
+from coordq.progress import parse_progress
+from coordq.runtime.supervisor.plan_snapshotter import _load_plan
 from coordq.state.memory import calls, validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry
 from coordq.state.memory.rule import TASK_EVENT_TAG, MemoryRule, make_rule
+from coordq.work import queries
+from coordq.work.task import Task, TaskState
 
 if TYPE_CHECKING:
     from coordq.client.async_api.state.memory import AsyncMemoryAPI
@@ -37,6 +54,10 @@ _LESSON_TYPES: Final = ("procedural", "semantic", "refinement_trace", "expert_co
 _CANDIDATES: Final = 50
 
 _log = logging.getLogger("coordq")
+RUNNING_MAX: Final = 10_000
+"""How many running tasks are read to find those of one agent."""
+ENDED_MAX: Final = 200
+"""How many of the tasks that ended last are read, for each shard and state."""
 
 
 class AsyncMemoryAtWork(AsyncAPIBase):
@@ -57,11 +78,33 @@ class AsyncMemoryAtWork(AsyncAPIBase):
 
         agent: only those of this one. limit: 1 to 10,000.
         """
-        whole("limit", limit, 1, fleet_state.RUNNING_MAX)
+        whole("limit", limit, 1, RUNNING_MAX)
         name = "" if agent == "" else check_name("agent", agent)
-        return await self._run(
-            fleet_state.assignments(self._namespace, self._shards, self._directory, name, limit)
-        )
+        tasks = await self._running(RUNNING_MAX if name else limit)
+        await update_directory(self._engine, self._directory)
+        resolver = AgentResolver(self._directory)
+        agents = {task.id: resolver.agent_of(task.worker or "", task.name) for task in tasks}
+        tasks = [task for task in tasks if name in {"", agents[task.id]}][:limit]
+        found = []
+        for shard in range(self._shards):
+            root = keys.root(self._namespace, shard)
+            for page in chunks([task for task in tasks if shard_of(task.id) == shard]):
+                texts = await self._engine.execute(
+                    shard, "MGET", *(keys.progress(root, t.id) for t in page)
+                )
+                found += [
+                    Assignment(
+                        task.id,
+                        task.name,
+                        task.queue,
+                        agents[task.id] or None,
+                        (task.worker or "").partition("/")[0],
+                        task.since_ms,
+                        parse_progress(text),
+                    )
+                    for task, text in zip(page, texts, strict=True)
+                ]
+        return sorted(found, key=lambda one: (one.since_ms, one.task_id))
 
     async def free_agents(
         self, task: str = "", *, role: str = "", capabilities: Collection[str] = ()
@@ -72,7 +115,12 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         outside workers must be registered, and hold fewer claims than its max_concurrency, or none.
         """
         query = agents.make_query(task=task, role=role, capabilities=capabilities)
-        return await self._run(fleet_state.free_agents(self._shards, self._directory, query))
+        await update_directory(self._engine, self._directory)
+        views = [view for view in self._directory.find(query) if view.load < 1]
+        if all(view.state != OUTSIDE for view in views):
+            return views
+        held = Counter(task.worker for task in await self._running(RUNNING_MAX))
+        return [view for view in views if held[view.name] < (view.max_concurrency or 1)]
 
     async def past_work(self, text: str = "", *, limit: int = 10) -> list[MemoryEntry]:
         """Returns what happened to tasks: the best match of `text` first, then the latest.
@@ -83,10 +131,24 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         `data` has task_id, task, queue, event, agent and at_ms. `forget` takes any result's id.
         """
         kept = await self._memory.search(text, "episodic", [TASK_EVENT_TAG], limit=limit)
-        ended = await self._run(fleet_state.ended_tasks(self._shards, self._directory))
-        ended = await self._run(task_summaries.without_forgotten(self._namespace, ended))
-        summaries = await self._run(task_summaries.read_summaries(self._namespace))
-        return fleet_state.merge_past_work(text, kept, summaries + ended)[:limit]
+        ended = await self._ended_tasks(self._directory)
+        ended = await task_summaries.without_forgotten(self._engine, ended)
+        summaries = await task_summaries.read_summaries(self._engine)
+        return merge_past_work(text, kept, summaries + ended)[:limit]
+
+    async def _ended_tasks(self, directory: Directory) -> list[MemoryEntry]:
+        """Describes the latest ended tasks whose records exist, like the entries of rules."""
+        await update_directory(self._engine, directory)
+        resolver, found = AgentResolver(directory), []
+        for shard in range(self._shards):
+            for state in (TaskState.SUCCEEDED, TaskState.FAILED):
+                page = await self._engine.run(queries.list_tasks(shard, state, limit=ENDED_MAX))
+                for task in page.tasks:
+                    agent = resolver.agent_of(task.worker or "", task.name)
+                    more = {"queue": task.queue, "version": task.version, "at_ms": task.since_ms}
+                    text = describe(task.name, state.value, task, payloads=True)
+                    found.append(ended_entry(task.id, task.name, state.value, agent, text, **more))
+        return found
 
     async def track_records(self) -> list[TrackRecord]:
         """Returns how the last 32 runs of each agent at each task ended, by agent and task.
@@ -94,10 +156,8 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         The leader keeps them once the memory has an entry, a rule or a head start. Until then they
         are taken from the last few hundred events.
         """
-        await self._run(agents.update_directory(self._directory))
-        found = await self._run(
-            track_records.read_records(self._namespace, self._shards, self._directory)
-        )
+        await update_directory(self._engine, self._directory)
+        found = await track_records.read_records(self._engine, self._directory)
         return sorted(found, key=lambda one: (one.agent, one.task))
 
     async def plan_snapshots(self, plan: str, *, limit: int = 10) -> list[MemoryEntry]:
@@ -112,7 +172,7 @@ class AsyncMemoryAtWork(AsyncAPIBase):
 
     async def snapshot_plan(self, plan: str) -> AddedEntry:
         """Takes a snapshot of a plan now; see `plan_snapshots`. Raises PlanNotFound."""
-        make_entry = await self._run(plan_snapshots.load(self._namespace, self._shards, plan))
+        make_entry = await _load_plan(self._engine, plan)
         return await self._engine.run(calls.add(await run_in_thread(make_entry)))
 
     async def add_solution(
@@ -223,3 +283,8 @@ class AsyncMemoryAtWork(AsyncAPIBase):
         """
         seconds = head_start.total_seconds() if isinstance(head_start, timedelta) else head_start
         await self._engine.run(recorder_settings.set_head_start(seconds))
+
+    async def _running(self, limit: int) -> list[Task]:
+        return await list_tasks(
+            self._engine, state=TaskState.RUNNING, queue="", name="", limit=limit
+        )

@@ -1,13 +1,15 @@
 """Lets the callers of one client take turns at its index of the memory."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from coordq.client.async_api.base import AsyncAPIBase
-from coordq.client.async_api.concurrency import Lock, lock_scope
 from coordq.client.memory.warm_index import WarmIndex
+from coordq.client.pairs.async_concurrency import Lock, lock_scope
 from coordq.engine.async_engine import AsyncEngine
 
 
@@ -22,9 +24,11 @@ class AsyncMemoryIndex(AsyncAPIBase):
     async def current(self) -> AsyncIterator[WarmIndex]:
         """Holds the index, which has all changes that were made before this call."""
         scope = lock_scope()  # a forked process starts anew: a thread may have been changing it
-        lock, index = self._held.get(scope) or self._held.setdefault(scope, (Lock(), WarmIndex()))
+        lock, index = self._held.get(scope) or self._held.setdefault(
+            scope, (Lock(), WarmIndex(self._engine))
+        )
         async with lock:
-            await self._run(index.catch_up())
+            await index.catch_up()
             yield index
 
     async def close(self) -> None:

@@ -1,5 +1,7 @@
 """An open plan: a local replica that syncs with all others through Redis."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
@@ -7,15 +9,17 @@ from datetime import timedelta
 from typing import Any, Self
 
 from coordq.client import arguments
-from coordq.client.async_api import concurrency
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.state.plan_tasks import AsyncPlanTasks
-from coordq.client.plans import operations
+from coordq.client.pairs import async_concurrency as concurrency
 from coordq.client.plans.open_plans import OpenPlans
 from coordq.client.plans.replicator import ChangeBuffer, Replicator
+from coordq.engine import keys, plan_keys
 from coordq.errors import ClientClosed
 from coordq.state.plans.plan_view import PlanView
 from coordq.state.plans.records import PlanChange, PlanConflict
+from coordq.state.plans.stored_conflicts import read_conflict
+from coordq.stored_data import read_each
 
 
 class AsyncPlan(AsyncPlanTasks):
@@ -65,7 +69,9 @@ class AsyncPlan(AsyncPlanTasks):
         """
         await self._call(self._replicator.report_all)
         cursor = self._replicator.steps.cursor
-        return await self._run(operations.read_conflicts(self._namespace, cursor))
+        key = plan_keys.plan_conflicts(keys.root(self._namespace, cursor.shard), cursor.name)
+        texts = await self._engine.execute(cursor.shard, "LRANGE", key, -1000, -1)
+        return read_each("conflict", read_conflict, zip(texts))
 
     def watch(self, timeout: float | timedelta | None = None) -> AsyncIterator[PlanChange]:
         """Yields the changes made from this call on, here or elsewhere, until the plan is closed.

@@ -1,21 +1,30 @@
 """Starts the items of an open plan, and reports its progress and milestones."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from coordq import clock
-from coordq.client.async_api import concurrency
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.flows import AsyncFlowHandle
 from coordq.client.async_api.tasks import AsyncTaskHandle
+from coordq.client.operations import flow_lookup
+from coordq.client.operations.flow_progress import read_flow_progress
+from coordq.client.pairs import async_concurrency as concurrency
+from coordq.client.plans.item_forecast import forecast_item, with_flow, with_task
+from coordq.client.plans.item_runs import ItemRuns
+from coordq.client.plans.item_work import flow_of, options_of
 from coordq.client.plans.open_plans import OpenPlans
 from coordq.client.plans.replicator import Replicator
+from coordq.engine import keys
 from coordq.errors import (
     Conflict,
+    FlowNotFound,
     InvalidOption,
     InvalidPlanEdit,
     InvalidTime,
@@ -29,13 +38,15 @@ from coordq.state.plans.item_run import ENDED_STATUSES, ItemRun
 from coordq.state.plans.plan_item import PlanItem, item_id
 from coordq.state.plans.plan_progress import (
     MILESTONES_MAP,
+    ItemForecast,
     PlanMilestone,
     PlanProgress,
     compute_plan_progress,
 )
 from coordq.state.plans.plan_view import PlanView
 from coordq.work.enqueue import EnqueueResult, check_replicated
-from coordq.work.options import to_unix_ms
+from coordq.work.flow.status.critical_path import read_durations
+from coordq.work.options import DEFAULTS, to_unix_ms
 
 if TYPE_CHECKING:
     from coordq.work.flow.flow import Flow
@@ -49,6 +60,11 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
     _client: Any
     _plans: OpenPlans
     _replicator: Replicator
+
+    @property
+    def _runs(self) -> ItemRuns:
+        """The runs of the items, on the engine of the caller and not that of the plan's thread."""
+        return ItemRuns(self._engine, self._replicator.name, self._replicator.steps.cursor.shard)
 
     async def _call(self, work: Callable[[], Coroutine[Any, Any, R]]) -> R:
         self._replicator.check_open()
@@ -76,8 +92,6 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         Raises PlanItemNotFound, Conflict while an item in `after` is not done, and the errors of
         `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is safe to repeat.
         """
-        from coordq.client.plans.item_work import start_item
-
         if type(again) is not bool:
             raise InvalidOption(f"again={again!r} must be True or False.", option="again")
         await self._call(self._replicator.sync)
@@ -87,16 +101,32 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         if run and not (again and run.status in ENDED_STATUSES):
             return self._handle(run, EnqueueResult(run.id, created=False))
         self._check_done(name, fields["after"])
-        runs = self._replicator.follower.runs
-        result = await self._run(start_item(runs, fields, flow, options, run.id if run else ""))
+        result = await self._start_item(fields, flow, options, run.id if run else "")
         if (run := (await self._follow([name])).get(name)) is None:
             raise UnrecognizedData(
                 f"The run of item {name!r} is damaged, or was just detached. Forget it with "
-                f"`coordq plan detach {runs.plan} {name}`.",
+                f"`coordq plan detach {self._replicator.name} {name}`.",
                 id=result.id,
             )
         check_replicated([result])
         return self._handle(run, result)
+
+    async def _start_item(
+        self, item: Mapping[str, Any], flow: object, given: Mapping[str, Any], replaces: str
+    ) -> EnqueueResult:
+        """Returns the operation that starts an item, given as `to_dict()`. Raises InvalidInput."""
+        name = item["id"]
+        if flow is None and (item["task"] is None) == (item["flow"] is None):
+            has = "neither a task nor a flow" if item["task"] is None else "both a task and a flow"
+            raise InvalidPlanEdit(f"Item {name!r} has {has}: give it one of them.", item=name)
+        if flow is None and item["flow"] is None:
+            options = {"estimate": item["estimate"] or 0, **options_of(item), **given}
+            request = self._runs.task_request(item["task"], item["args"], DEFAULTS.merge(**options))
+            return await self._runs.start_task(name, request, replaces)
+        checked = DEFAULTS.merge(**{**options_of(item), **given})
+        return await self._runs.start_flow(
+            name, flow_of(item, flow, given).plan(self._runs.shard), replaces, checked
+        )
 
     def _check_done(self, name: str, after: list[str]) -> None:
         if waiting := [one for one in after if one not in self or self[one].status != "done"]:
@@ -143,7 +173,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         """
         name = check_name("item", item_id(item))
         await self._follow([name])
-        had_run = await self._run(self._replicator.follower.runs.detach(name))
+        had_run = await self._runs.detach(name)
         await self._follow([name])
         return had_run
 
@@ -185,14 +215,40 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
         estimate says. Items run in parallel, except along `after`. Raises RedisUnreachable; after
         `go_offline` it answers from the items alone.
         """
-        from coordq.client.plans.item_forecast import forecast_item, read_forecasts
+        from coordq.client.plans.item_forecast import forecast_item
 
         if self._replicator.is_online:
-            runs, where = await self._follow(), self._replicator.follower.runs
-            items = await self._run(
-                read_forecasts(where, self.to_dict(), runs, clock.redis_now_ms())
-            )
+            runs, shard = await self._follow(), self._replicator.steps.cursor.shard
+            items = await self._read_forecasts(shard, self.to_dict(), runs, clock.redis_now_ms())
         else:
             items = {key: forecast_item(item, {}) for key, item in self.to_dict().items()}
         declared = self.map(MILESTONES_MAP).to_dict()
         return compute_plan_progress(items, declared, now_ms=clock.redis_now_ms())
+
+    async def _read_forecasts(
+        self,
+        shard: int,
+        items: Mapping[str, Mapping[str, Any]],
+        runs: Mapping[str, ItemRun],
+        now_ms: int,
+    ) -> dict[str, ItemForecast]:
+        """Returns what is expected of each item, by its run, by history, or by its estimate."""
+        flat = await self._engine.execute(
+            shard, "HGETALL", keys.task_durations(keys.root(self._namespace, shard))
+        )
+        durations_ms = read_durations(dict(zip(flat[::2], flat[1::2], strict=True)))
+        found = {}
+        for key, item in items.items():
+            run = runs.get(key)
+            found[key] = expected = forecast_item(item, durations_ms)
+            if run is None or run.status in ENDED_STATUSES:
+                continue
+            if not run.is_flow:
+                found[key] = with_task(expected, run, durations_ms, now_ms)
+                continue
+            with suppress(FlowNotFound, UnrecognizedData):
+                flow = await read_flow_progress(
+                    self._engine, flow_lookup.get_flow_view(self._engine, run.id, steps=True)
+                )
+                found[key] = with_flow(expected, flow.forecast)
+        return found

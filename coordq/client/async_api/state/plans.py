@@ -1,21 +1,27 @@
 """`client.plans`: plans that many agents edit at once, also while they are cut off."""
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import math
 import os
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
 from coordq.client import arguments
-from coordq.client.async_api import concurrency
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.state.plan import AsyncPlan
+from coordq.client.pairs import async_concurrency as concurrency
 from coordq.client.plans import operations
 from coordq.client.plans.open_plans import OpenPlans
+from coordq.client.plans.stored_plan import first_cursor
+from coordq.engine import keys, plan_keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidOption
 from coordq.number_validation import whole
+from coordq.state.plans import calls
 from coordq.state.plans.calls import PlanInfo, PlanOptions
 
 
@@ -64,14 +70,20 @@ class AsyncPlansAPI(AsyncAPIBase):
 
     async def list(self) -> list[PlanInfo]:
         """Returns all plans, by name."""
-        return await self._run(operations.list_plans(self._shards))
+        return await operations.list_plans(self._engine)
 
     async def delete(self, name: str) -> bool:
         """Deletes a plan with its history and conflicts; returns whether it existed.
 
         Its open replicas raise PlanNotFound once they hear of it. Raises InvalidName.
         """
-        return await self._run(operations.delete_plan(self._namespace, self._shards, name))
+        at = first_cursor(name, self._shards)
+        key = plan_keys.plan(keys.root(self._namespace, at.shard), name)
+        plan_id = await self._engine.execute(at.shard, "HGET", key, "id")
+        await self._engine.run(
+            calls.delete(replace(at, id=(plan_id or b"").decode(errors="replace")))
+        )
+        return plan_id is not None
 
     async def close(self) -> None:
         """Closes all open plans; edits that cannot be sent are logged. The client calls it."""

@@ -4,26 +4,25 @@ The cursor is stored with the entries, and one script moves both. So a new leade
 where the last one stopped, and a failover of Redis loses both or neither.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import logging
 import re
 from collections import Counter
-from collections.abc import Iterable
 from typing import Any, Final
 
-from coordq.client.memory.at_work.recorder_settings import RecorderSettings, get_settings
+from coordq.client.memory.at_work.recorder_settings import RecorderSettings, get_settings, record
+from coordq.client.memory.at_work.run_outcomes import AgentResolver, OpenRuns, count_runs
 from coordq.client.memory.at_work.task_entries import event_entry
 from coordq.client.memory.at_work.task_summaries import summarize
-from coordq.client.memory.at_work.track_records import AgentResolver, OpenRuns, count_runs
-from coordq.client.operations.agents import update_directory
-from coordq.client.operations.operation import PAGE, Operation, RedisCommand
+from coordq.client.operations.agent_directory import update_directory
 from coordq.engine import keys
-from coordq.engine.call import Call
-from coordq.errors import MemoryFull, TaskNotFound, UnrecognizedData
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import PAGE
+from coordq.errors import TaskNotFound, UnrecognizedData
 from coordq.fleet.agents.directory import Directory
-from coordq.fleet.agents.track_record import TrackRecord
-from coordq.state.memory import calls
 from coordq.state.memory.entry import MemoryEntry
 from coordq.stored_data import READ_ERRORS, log_unreadable
 from coordq.work.events import Event, read_entry
@@ -39,74 +38,50 @@ _POSITION: Final = re.compile(rb"\d{1,15}-\d{1,15}")
 _log = logging.getLogger("coordq.supervisor")
 
 
-def record(
-    epoch: int,
-    shard: int | str,
-    span: tuple[bytes, bytes],
-    runs: Iterable[TrackRecord],
-    entries: Iterable[MemoryEntry],
-    *,
-    summaries: Iterable[str] = (),
-) -> Call[bool]:
-    """Stores what the events after `span[0]` up to `span[1]` gave, if the cursor is still there.
-
-    The reply says whether it was, and raises MemoryFull and StaleEpoch.
-    """
-
-    def read(reply: bytes) -> bool:
-        if reply == b"full":
-            raise MemoryFull(
-                "Events of tasks wait, because the warm tier of the memory is full. Check that the "
-                "cold store works, or keep fewer events.",
-                tier="warm",
-            )
-        return reply == b"ok"
-
-    lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
-    added = (value for entry in entries for value in calls.add(entry).args)
-    return Call(
-        "recorder/record", 0, (epoch, shard, *span, lines, "\n".join(summaries), *added), read
-    )
-
-
 class EventRecorder:
     """Records the events of one shard during one term. counts: gets `entries` and `gaps`."""
 
     def __init__(
-        self, namespace: str, shard: int, epoch: int, directory: Directory, counts: Counter[str]
+        self,
+        engine: AsyncEngine,
+        shard: int,
+        epoch: int,
+        directory: Directory,
+        counts: Counter[str],
     ) -> None:
-        self._key = keys.events(keys.root(namespace, shard))
-        self._namespace, self._shard, self._epoch = namespace, shard, epoch
+        self._engine = engine
+        self._key = keys.events(keys.root(engine.namespace, shard))
+        self._shard, self._epoch = shard, epoch
         self._directory, self._counts = directory, counts
         self._runs = OpenRuns()
         self._cursor: bytes | None = None
         """None: unknown, at the start and after an error."""
 
-    def record_page(self) -> Operation[bool]:
+    async def record_page(self) -> bool:
         """Records the next events. Returns whether more may be waiting."""
         cursor, self._cursor = self._cursor, None
         if cursor is None:
-            cursor = yield from self._resume()
+            cursor = await self._resume()
         start = cursor if _POSITION.fullmatch(cursor) else b"-"
-        page = yield self._command("XRANGE", start, "+", "COUNT", STREAM_PAGE)
+        page = await self._command("XRANGE", start, "+", "COUNT", STREAM_PAGE)
         has_more = len(page) == STREAM_PAGE
         if page and page[0][0] == cursor:
             del page[0]
-        elif page and cursor and (yield self._command("XLEN")) >= STREAM_MAX:
+        elif page and cursor and await self._command("XLEN") >= STREAM_MAX:
             self._counts["gaps"] += 1
             _log.warning("shard %d dropped events before they were kept in memory", self._shard)
-        self._cursor = (yield from self._record(cursor, page)) if page else cursor
+        self._cursor = await self._record(cursor, page) if page else cursor
         return has_more or self._cursor is None
 
-    def _command(self, name: str, *words: Any) -> RedisCommand:
-        return RedisCommand(self._shard, (name, self._key, *words))
+    async def _command(self, name: str, *words: Any) -> Any:
+        return await self._engine.execute(self._shard, name, self._key, *words)
 
-    def _resume(self) -> Operation[bytes]:
+    async def _resume(self) -> bytes:
         """Returns the stored cursor, and learns from the events before it who runs what."""
-        settings: RecorderSettings = yield get_settings()
+        settings = await self._engine.run(get_settings())
         cursor, start = settings.cursors.get(b"%d" % self._shard, b""), b"-"
         while _POSITION.fullmatch(cursor) and (
-            page := (yield self._command("XRANGE", start, cursor, "COUNT", PAGE))
+            page := await self._command("XRANGE", start, cursor, "COUNT", PAGE)
         ):
             for entry in page:
                 for event in read_entry(self._shard, entry):
@@ -114,10 +89,10 @@ class EventRecorder:
             start = b"(" + page[-1][0]
         return cursor
 
-    def _record(self, cursor: bytes, page: list[Any]) -> Operation[bytes | None]:
+    async def _record(self, cursor: bytes, page: list[Any]) -> bytes | None:
         # Read after the events, so that it has every rule that was set before one of them.
-        settings: RecorderSettings = yield get_settings()
-        yield from update_directory(self._directory)
+        settings = await self._engine.run(get_settings())
+        await update_directory(self._engine, self._directory)
         agents = AgentResolver(self._directory)
         events: list[tuple[Event, str]] = []
         entries: list[MemoryEntry] = []
@@ -125,22 +100,22 @@ class EventRecorder:
             for event in read_entry(self._shard, stream_entry):
                 agent = agents.agent_of(self._runs.worker_of(event), event.name)
                 events.append((event, agent))
-                entries += yield from _entries_of(event, agent, settings)
+                entries += await _entries_of(self._engine, event, agent, settings)
             if len(entries) >= ENTRIES_PER_CALL or stream_entry is page[-1]:
                 span = cursor, stream_entry[0]
                 runs = count_runs(events)
-                ended = yield from summarize(self._namespace, self._shard, events)
+                ended = await summarize(self._engine, self._shard, events)
                 call = record(self._epoch, self._shard, span, runs, entries, summaries=ended)
-                if not (yield call):
+                if not await self._engine.run(call):
                     return None
                 self._counts["entries"] += len(entries)
                 cursor, events, entries = stream_entry[0], [], []
         return cursor
 
 
-def _entries_of(
-    event: Event, agent: str, settings: RecorderSettings
-) -> Operation[list[MemoryEntry]]:
+async def _entries_of(
+    engine: AsyncEngine, event: Event, agent: str, settings: RecorderSettings
+) -> list[MemoryEntry]:
     """Returns the entry that the first matching rule makes of an event, if any."""
     for since_ms, rule in settings.rules:
         if rule.matches(event.kind, task=event.name, queue=event.queue) and event.ms >= since_ms:
@@ -148,7 +123,7 @@ def _entries_of(
     else:
         return []
     try:
-        task = (yield get_task(event.subject)).task
+        task = (await engine.run(get_task(event.subject))).task
     except (TaskNotFound, UnrecognizedData):
         task = None
     try:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from coordq.engine.call import Call
-from coordq.errors import InvalidOption, Refused
+from coordq.errors import InvalidOption, MemoryFull, Refused
+from coordq.fleet.agents.track_record import TrackRecord
+from coordq.ids import new_id
 from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.number_validation import is_number
+from coordq.state.memory import calls
+from coordq.state.memory.entry import MemoryEntry
 from coordq.stored_data import count_or_zero, read_each, read_ms
 
 if TYPE_CHECKING:
@@ -78,3 +83,41 @@ def set_head_start(seconds: float) -> Call[bool]:
             option="head_start",
         )
     return Call("recorder/configure", 0, ("head-start", math.ceil(seconds * 1000) or ""), bool)
+
+
+def record(
+    epoch: int,
+    shard: int | str,
+    span: tuple[bytes, bytes],
+    runs: Iterable[TrackRecord],
+    entries: Iterable[MemoryEntry],
+    *,
+    summaries: Iterable[str] = (),
+) -> Call[bool]:
+    """Stores what the events after `span[0]` up to `span[1]` gave, if the cursor is still there.
+
+    The reply says whether it was, and raises MemoryFull and StaleEpoch.
+    """
+
+    def read(reply: bytes) -> bool:
+        if reply == b"full":
+            raise MemoryFull(
+                "Events of tasks wait, because the warm tier of the memory is full. Check that the "
+                "cold store works, or keep fewer events.",
+                tier="warm",
+            )
+        return reply == b"ok"
+
+    lines = "\n".join(f"{one.agent} {one.task} {one.last_ms} {one.outcomes}" for one in runs)
+    added = (value for entry in entries for value in calls.add(entry).args)
+    return Call(
+        "recorder/record", 0, (epoch, shard, *span, lines, "\n".join(summaries), *added), read
+    )
+
+
+def forget_summary(task_id: str, version: int | None) -> Call[bool]:
+    """Removes the outcome of a task from past work. Returns whether it was there.
+
+    version: of the task at that outcome. None only removes the task's summaries.
+    """
+    return Call("recorder/forget", 0, (new_id(), task_id, "" if version is None else version), bool)

@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any, Final
 
+from coordq.similarity.tokenizer import STOP_WORDS, words
 from coordq.state.memory.entry import MemoryEntry, new_entry
 from coordq.state.memory.rule import EVENT_WORDING, OWN_SCOPE, TASK_EVENT_TAG, MemoryRule
 from coordq.work.events import Event
@@ -76,3 +77,19 @@ def event_entry(
         data=event_data(event.subject, event.name, event.kind, agent, **more),
         author=agent or None,
     )
+
+
+def merge_past_work(
+    text: str, kept: list[MemoryEntry], ended: list[MemoryEntry]
+) -> list[MemoryEntry]:
+    """Returns each event once: those with more words of `text` first, then the latest."""
+    wanted = set(words(text)) - STOP_WORDS
+
+    def shared(entry: MemoryEntry) -> int:
+        return len(wanted.intersection(words(f"{entry.content} {entry.author or ''}")))
+
+    by_event = {
+        f"{entry.data.get('task_id', entry.id)} {entry.data.get('version')}": entry
+        for entry in (*(one for one in ended if not wanted or shared(one)), *kept)
+    }
+    return sorted(by_event.values(), key=lambda entry: (-shared(entry), -entry.created_us))

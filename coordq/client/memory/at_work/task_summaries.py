@@ -4,6 +4,8 @@ They need no rule and outlive the tasks' records. They are not stored as entries
 see them, and their number depends on the names in use, not on how many tasks run.
 """
 
+# This module has a sync twin: run scripts/generate_sync_client.py after a change.
+
 from __future__ import annotations
 
 import json
@@ -12,11 +14,10 @@ from contextlib import suppress
 from typing import Final
 
 from coordq.client.memory.at_work.task_entries import describe, ended_entry
-from coordq.client.operations.operation import Operation, RedisCommand, chunks
 from coordq.engine import agent_keys, keys
-from coordq.engine.call import Call
+from coordq.engine.async_engine import AsyncEngine
+from coordq.engine.call import chunks
 from coordq.errors import TaskNotFound, UnrecognizedData
-from coordq.ids import new_id
 from coordq.json_fields import read_json
 from coordq.state.memory.entry import MemoryEntry
 from coordq.stored_data import check_shape, read_each, read_ms
@@ -29,19 +30,19 @@ SCAN_PAGE: Final = 500
 OUTCOMES: Final = ("succeeded", "failed")
 
 
-def summarize(
-    namespace: str, shard: int, events: Iterable[tuple[Event, str]]
-) -> Operation[list[str]]:
+async def summarize(
+    engine: AsyncEngine, shard: int, events: Iterable[tuple[Event, str]]
+) -> list[str]:
     """Returns the summaries for recorder/record. Each event comes with its agent; oldest first."""
     latest = {
         f"{agent or '-'} {event.name} {event.kind}": event
         for event, agent in events
         if event.kind in OUTCOMES and not event.name.startswith(RESERVED)
     }
-    root = keys.root(namespace, shard)
+    root = keys.root(engine.namespace, shard)
     failed: dict[tuple[str, int], Task] = {}
     for page in chunks([one.subject for one in latest.values() if one.kind == "failed"]):
-        records = yield RedisCommand(shard, ("MGET", *(keys.task(root, one) for one in page)))
+        records = await engine.execute(shard, "MGET", *(keys.task(root, one) for one in page))
         for task_id, record in zip(page, records, strict=True):
             with suppress(UnrecognizedData):
                 if record:
@@ -54,41 +55,33 @@ def summarize(
     return lines
 
 
-def read_summaries(namespace: str) -> Operation[list[MemoryEntry]]:
+async def read_summaries(engine: AsyncEngine) -> list[MemoryEntry]:
     """Returns all summaries as entries. Damaged ones are logged and left out."""
-    key = agent_keys.task_summaries(keys.root(namespace, 0))
+    key = agent_keys.task_summaries(keys.root(engine.namespace, 0))
     stored: dict[bytes, bytes] = {}
     cursor = None
     while cursor != b"0":
-        cursor, flat = yield RedisCommand(0, ("HSCAN", key, cursor or 0, "COUNT", SCAN_PAGE))
+        cursor, flat = await engine.execute(0, "HSCAN", key, cursor or 0, "COUNT", SCAN_PAGE)
         stored.update(zip(flat[::2], flat[1::2], strict=True))
     return read_each("task summary", _read_summary, stored.items())
 
 
-def forget(task_id: str, version: int | None) -> Call[bool]:
-    """Removes the outcome of a task from past work. Returns whether it was there.
-
-    version: of the task at that outcome. None only removes the task's summaries.
-    """
-    return Call("recorder/forget", 0, (new_id(), task_id, "" if version is None else version), bool)
-
-
-def ended_version(task_id: str) -> Operation[int | None]:
+async def ended_version(engine: AsyncEngine, task_id: str) -> int | None:
     """Returns the version of a task whose record says that it has succeeded or failed."""
     try:
-        task: Task = (yield get_task(task_id)).task
+        task: Task = (await engine.run(get_task(task_id))).task
     except (TaskNotFound, UnrecognizedData):
         return None
     return task.version if task.state.value in OUTCOMES else None
 
 
-def without_forgotten(namespace: str, ended: list[MemoryEntry]) -> Operation[list[MemoryEntry]]:
+async def without_forgotten(engine: AsyncEngine, ended: list[MemoryEntry]) -> list[MemoryEntry]:
     """Leaves out the forgotten ones of entries that describe the records of tasks."""
-    key = agent_keys.forgotten_outcomes(keys.root(namespace, 0))
+    key = agent_keys.forgotten_outcomes(keys.root(engine.namespace, 0))
     kept: list[MemoryEntry] = []
     for page in chunks(ended):
         outcomes = (f"{one.id} {one.data['version']}" for one in page)
-        times = yield RedisCommand(0, ("ZMSCORE", key, *outcomes))
+        times = await engine.execute(0, "ZMSCORE", key, *outcomes)
         kept += (one for one, forgotten in zip(page, times, strict=True) if forgotten is None)
     return kept
 

@@ -33,7 +33,7 @@ from coordq.interfaces.views.text_format import (
 
 if TYPE_CHECKING:
     from coordq.bus.session_view import Participant, SessionView, Turn
-    from coordq.client.sync_api.sessions import Session
+    from coordq.client.async_api._sync.sessions import Session
 
 _COLUMNS: Final = (
     Column("ID"),

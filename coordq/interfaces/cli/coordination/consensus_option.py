@@ -14,7 +14,7 @@ from coordq.interfaces.cli.global_options import Function, GlobalOptions
 from coordq.interfaces.cli.param_types import DURATION
 
 if TYPE_CHECKING:
-    from coordq.client.sync_api.coordination.consensus import ConsensusGroup
+    from coordq.client.async_api.coordination._sync.consensus import ConsensusGroup
 
 
 def consensus_option(command: Function) -> Function:
@@ -57,7 +57,7 @@ def timeout_option(seconds: int) -> Callable[[Function], Function]:
 
 def open_consensus(cli: GlobalOptions, timeout: float, group: str | None = None) -> ConsensusGroup:
     """Returns `client.consensus`, or a group in it, without Redis. It closes with the command."""
-    from coordq.client.sync_api.coordination.consensus import connect_consensus
+    from coordq.client.async_api.coordination._sync.consensus import connect_consensus
     from coordq.engine.redis_url import parse
     from coordq.runtime.logs import set_last_resort
 

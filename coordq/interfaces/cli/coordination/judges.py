@@ -16,7 +16,7 @@ from coordq.interfaces.cli.shared_options import log_options
 from coordq.interfaces.views.table import Column, Row, print_table, print_text
 
 if TYPE_CHECKING:
-    from coordq.client.sync_api.coordination.judges import JudgesAPI
+    from coordq.client.async_api.coordination._sync.judges import JudgesAPI
     from coordq.consensus.byzantine.certificate import Certificate
     from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
 
@@ -58,8 +58,8 @@ def judges_command(_cli: GlobalOptions) -> None:
 
 
 def _judges(cli: GlobalOptions) -> JudgesAPI:
-    from coordq.client.sync_api.coordination.consensus import connect_consensus
-    from coordq.client.sync_api.coordination.judges import JudgesAPI
+    from coordq.client.async_api.coordination._sync.consensus import connect_consensus
+    from coordq.client.async_api.coordination._sync.judges import JudgesAPI
     from coordq.engine.redis_url import parse
 
     namespace = parse(cli.url, namespace=cli.namespace).namespace

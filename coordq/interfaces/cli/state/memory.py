@@ -21,7 +21,7 @@ from coordq.json_fields import plain, read_json
 from coordq.state.memory.validation import TIERS, TYPES, check_forgettable_id
 
 if TYPE_CHECKING:
-    from coordq.client.sync_api.state.memory import MemoryAPI
+    from coordq.client.async_api.state._sync.memory import MemoryAPI
     from coordq.state.memory.entry import AddedEntry
 
 _EXAMPLES: Final = """\b

@@ -23,7 +23,7 @@ from coordq.suggestions import did_you_mean
 from coordq.wording import pluralize
 
 if TYPE_CHECKING:
-    from coordq.client.sync_api.state.plan import Plan
+    from coordq.client.async_api.state._sync.plan import Plan
     from coordq.state.plans.plan_view import PlanView
 
 _EXAMPLES: Final = """\b

@@ -15,7 +15,7 @@ from coordq.wording import pluralize
 
 if TYPE_CHECKING:
     from coordq.client.client import Client
-    from coordq.client.operations.audit import AuditReport
+    from coordq.work.audit.checks import AuditReport
 
 
 @click.command("audit", cls=CLICommand)
@@ -55,10 +55,7 @@ def audit_command(cli: GlobalOptions, *, repair: bool) -> None:
 
 def _audit(client: Client, *, repair: bool) -> list[AuditReport]:
     """Audit one shard after the other."""
-    from coordq.client.operations.audit import run
+    from coordq.client.operations._sync.audit import Audit
 
-    reports = []
-    for shard in range(client.engine.shards):
-        *_, report = run(client.engine, dry_run=not repair, shard=shard)
-        reports.append(report)
-    return reports
+    engine = client.engine
+    return [Audit(engine, shard, dry_run=not repair).run() for shard in range(engine.shards)]

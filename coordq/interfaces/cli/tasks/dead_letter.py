@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from coordq.client.operations.dead_letters import describe_kept
 from coordq.durations import format_duration
 from coordq.interfaces.cli.click_base import CLIGroup, option, option_group
 from coordq.interfaces.cli.global_options import GlobalOptions
@@ -20,6 +19,7 @@ from coordq.interfaces.cli.shared_options import (
 )
 from coordq.interfaces.cli.tasks.list_show import find_tasks, print_tasks
 from coordq.wording import pluralize
+from coordq.work.dead_letters import describe_kept
 
 dead_letter_command = CLIGroup(
     "dead-letter", help="List, requeue and purge tasks that failed for good."

@@ -100,16 +100,14 @@ def find_tasks(
 ) -> list[Task]:
     """The tasks that match the filters. rq_jobs: with RQ's jobs, under RQ's ids."""
     from coordq.client import arguments
-    from coordq.client.operations.run_operation import run_operation
-    from coordq.client.rq_views.listing import list_with_jobs
+    from coordq.client.rq_views._sync.listing import list_with_jobs
     from coordq.clock import redis_now_ms
 
     engine, most = client.engine, limit if older_than_s is None else READ_MAX
     latest_ms = math.inf if older_than_s is None else redis_now_ms() - older_than_s * 1000
     if rq_jobs:
-        kind, wanted = engine.address.kind, arguments.state(state)
-        read = list_with_jobs(engine.shards, kind, state=wanted, queue=queue, name=name, limit=most)
-        tasks = run_operation(engine, read)
+        wanted = arguments.state(state)
+        tasks = list_with_jobs(engine, state=wanted, queue=queue, name=name, limit=most)
     else:
         tasks = client.tasks.list(state=state, queue=queue, name=name, limit=most)
     return [task for task in tasks if task.since_ms <= latest_ms][:limit]
@@ -127,7 +125,7 @@ def show_command(cli: GlobalOptions, *, task_id: str) -> None:
 
     ID may also be that of one of RQ's jobs.
     """
-    from coordq.client.rq_views.jobs import job_id_of
+    from coordq.client.rq_views.rq_job import job_id_of
     from coordq.interfaces.cli.tasks.rq_jobs import find_rq_job, show_job
 
     try:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coordq.client.operations.run_operation import run_operation
-from coordq.client.rq_views import explain, jobs
+from coordq.client.rq_views._sync import explain, jobs
+from coordq.client.rq_views.rq_job import RQJob
 from coordq.errors import TaskNotFound
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.views.table import print_block, print_fields, print_json
@@ -15,24 +15,24 @@ if TYPE_CHECKING:
     from coordq.client.client import Client
 
 
-def find_rq_job(client: Client, given: str, error: TaskNotFound) -> jobs.RQJob:
+def find_rq_job(client: Client, given: str, error: TaskNotFound) -> RQJob:
     """The job with an id that no task has. Raises TaskNotFound: without RQ, `error`."""
     engine = client.engine
-    if "flow" in error.facts or not run_operation(engine, jobs.has_rq(engine.address.kind)):
+    if "flow" in error.facts or not jobs.has_rq(engine):
         raise error
-    return run_operation(engine, jobs.find_job(given))
+    return jobs.find_job(engine, given)
 
 
 def find_task_of_job(client: Client, given: str, error: TaskNotFound, *, cancel: bool) -> str:
     """The task to cancel, or else to retry, for an id that no task has. Raises also Conflict."""
     choose = explain.task_to_cancel if cancel else explain.task_to_retry
-    return run_operation(client.engine, choose(find_rq_job(client, given, error)))
+    return choose(find_rq_job(client, given, error))
 
 
-def show_job(cli: GlobalOptions, job: jobs.RQJob) -> None:
+def show_job(cli: GlobalOptions, job: RQJob) -> None:
     """Print everything about a job but its arguments and its result, which may be pickled."""
     engine = cli.client.engine
-    why = run_operation(engine, explain.explain_job(engine.namespace, engine.shards, job))
+    why = explain.explain_job(engine, job)
     if cli.json:
         print_json(job.to_json() | {"why": why})
         return

@@ -34,11 +34,11 @@ def top_command(cli: GlobalOptions, *, interval: float, once: bool) -> None:
 
         watch(TerminalDashboard(cli.client).draw, every_s=max(INTERVAL_MIN_S, interval))
         return
-    from coordq.client.operations.run_operation import run_operation
-    from coordq.client.rq_views.listing import add_backlog
+
+    from coordq.client.rq_views._sync.listing import add_backlog
 
     engine = cli.client.engine
-    stats = run_operation(engine, add_backlog(engine.address.kind, cli.client.stats()))
+    stats = add_backlog(engine, cli.client.stats())
     fleet = cli.client.fleet.status()
     if cli.json:
         print_json({**stats.to_json(), "fleet": fleet})

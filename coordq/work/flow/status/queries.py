@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from coordq.engine.call import Call
 from coordq.errors import FlowNotFound
-from coordq.ids import shard_of
+from coordq.ids import is_id, shard_of
 from coordq.json_fields import read_json
 from coordq.stored_data import check_shape, read_each
 from coordq.work.flow.status.view import EdgeView, FlowView, StepView, read_flow, read_step
@@ -102,3 +102,12 @@ def list_flows(shard: int, *, offset: int = 0, limit: int = PAGE_MAX) -> Call[Fl
 
 def _read_listed(flow_id: bytes, flat: list[bytes]) -> FlowView:
     return read_flow(flow_id.decode(), dict(zip(flat[::2], flat[1::2], strict=True)))
+
+
+def check_id(flow_id: object) -> str:
+    """Returns `flow_id` if it has the form of an id. Raises FlowNotFound."""
+    if isinstance(flow_id, str) and is_id(flow_id):
+        return flow_id
+    raise FlowNotFound(
+        f"{flow_id!r} is not a flow's id: ids are 22 characters of 0-9 and a-v.", id=flow_id
+    )

@@ -1,0 +1,543 @@
+# Generated from ../tasks.py by scripts/generate_sync_client.py: do not edit.
+"""`client.tasks`: enqueue tasks, wait for results, look at tasks and change them."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
+from uuid import uuid4
+
+from coordq.blocking_waits import check_may_wait
+from coordq.client import arguments
+from coordq.client._sync.across_shards import flush_outbox, flush_outboxes
+from coordq.client.async_api._sync.base import APIBase
+from coordq.client.async_api._sync.dead_letters import requeue_and_warn
+from coordq.client.async_api._sync.progress_poller import TaskPoller
+from coordq.client.async_api.state._sync.claimed_task import ClaimedTask
+from coordq.client.completion import TASKS
+from coordq.client.enqueue_batches import EnqueueCalls, batch_calls, split_into_batches
+from coordq.client.operations import dependencies
+from coordq.client.operations._sync import approvals, flow_lookup, shared_backlog, tasks
+from coordq.client.operations._sync.tasks import wait_for_room
+from coordq.client.pairs.sync_batcher import Batcher
+from coordq.client.pairs.sync_completion_waiter import CompletionWaiter
+from coordq.client.pairs.sync_concurrency import per_loop
+from coordq.client.result import result_of
+from coordq.client.rq_views._sync.explain import explain_task_or_job
+from coordq.client.task_builder import Item, TaskBuilder, split_item
+from coordq.engine import keys
+from coordq.engine.call import Call
+from coordq.engine.sync_engine import Engine
+from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
+from coordq.ids import new_id, shard_of
+from coordq.number_validation import whole
+from coordq.work import approvals_and_signals as waits
+from coordq.work import claim, dead_letters, enqueue, queries
+from coordq.work import enqueue as enqueue_calls
+from coordq.work.cancel import Cancellation, cancel_first_page
+from coordq.work.claim import Claim
+from coordq.work.enqueue import EnqueueResult, TaskRequest
+from coordq.work.flow.builtin_names import VERDICT
+from coordq.work.promote import promote_due
+from coordq.work.queries import get_task
+from coordq.work.task import Task, TaskState
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.coordination._sync.verdicts import VerdictsAPI
+    from coordq.client.async_api.state._sync.memory import MemoryAPI
+    from coordq.work.verdicts.verdict import VerdictRequest
+
+R = TypeVar("R")
+CLAIM_LEASE_S: Final = 60.0
+CANCEL_PAGES_MAX: Final = 1000
+
+
+class TaskHandle(Generic[R]):
+    """A task that was enqueued."""
+
+    __slots__ = ("_tasks", "created", "id")
+
+    def __init__(self, tasks: TasksAPI, enqueued: EnqueueResult) -> None:
+        self._tasks = tasks
+        self.id = enqueued.id
+        self.created = enqueued.created
+        """False when another task held the unique key: then this is that task's handle."""
+
+    def result(self, timeout: float | None = None) -> R:
+        """Waits for the result, up to `timeout` seconds. None: without limit.
+
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
+        """
+        return self._tasks.result(self.id, timeout=timeout)  # type: ignore[no-any-return]
+
+    def follow(self, timeout: float | None = None) -> Iterator[Task]:
+        """Yields the task after each change until the end, as `client.tasks.follow` does."""
+        return self._tasks.follow(self.id, timeout=timeout)
+
+    def get(self) -> Task:
+        """Returns the task as it is now. Raises TaskNotFound."""
+        return self._tasks.get(self.id)
+
+    def cancel(self, reason: str = "cancelled by request") -> Cancellation:
+        """Cancels the task, or asks its worker to stop it."""
+        return self._tasks.cancel(self.id, reason=reason)
+
+    def __repr__(self) -> str:
+        return f"TaskHandle({self.id!r})"
+
+
+class VerdictHandle(TaskHandle[Any]):
+    """A task with a quorum. It keeps its request, since a worker can rewrite the one in Redis."""
+
+    __slots__ = ("_asked",)
+
+    def __init__(self, tasks: TasksAPI, enqueued: EnqueueResult, asked: VerdictRequest) -> None:
+        super().__init__(tasks, enqueued)
+        self._asked = asked
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Waits for the Verdict. Raises InvalidCertificate unless it answers the request."""
+        return self._tasks._verdict(self.id, self._asked, timeout)  # noqa: SLF001 - ours
+
+
+class TasksAPI(APIBase):
+    """The tasks of a namespace."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        verdicts: Callable[[], VerdictsAPI],
+        memory: Callable[[], MemoryAPI],
+    ) -> None:
+        super().__init__(engine)
+        self._verdicts = verdicts
+        self._memory = memory
+        self._builder = TaskBuilder(engine.shards)
+        self._batcher = per_loop(lambda: Batcher(engine, EnqueueCalls()))
+        self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
+        self._poller = TaskPoller(engine, TASKS)
+
+    # -- enqueue -------------------------------------------------------------------------------
+
+    def enqueue(
+        self, name: str, args: Mapping[str, Any] | None = None, /, **options: Any
+    ) -> TaskHandle[Any]:
+        """Enqueues a task by name. Takes the options of coordq.TaskOptions, and `depends_on`.
+
+        depends_on: ids or handles of tasks that must succeed first. When one of them fails or is
+            cancelled, this task is cancelled. To pass results on, use `client.flows`.
+
+        Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
+        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`. With a
+        quorum also JudgeNotFound and TooFewJudges.
+        """
+        asked = self._check_quorum((name, args), options) if "quorum" in options else None
+        if dependencies.OPTION in options:
+            enqueued = self._enqueue_after(name, args, options)
+        else:
+            enqueued = self._enqueue(self._builder.build(name, args, options))
+        if asked is None:
+            return TaskHandle(self, enqueued)
+        return VerdictHandle(self, enqueued, asked)
+
+    def _check_quorum(self, item: Item, shared: Mapping[str, Any]) -> VerdictRequest | None:
+        """Returns what a task asks of judges; None if it has no quorum."""
+        name, args, own = split_item(item)
+        options = {**shared, **own}
+        options.pop(dependencies.OPTION, None)
+        if options.get("quorum") is None:
+            return None
+        return self._verdicts().check_request(self._builder.build(name, args, options))
+
+    def _enqueue_after(
+        self, name: str, args: Mapping[str, Any] | None, options: dict[str, Any]
+    ) -> EnqueueResult:
+        (result,) = self._enqueue_many_after([(name, args)], options)
+        enqueue.check_replicated([result])
+        return result
+
+    def _enqueue_many_after(
+        self, items: Iterable[Item], options: dict[str, Any]
+    ) -> builtins.list[EnqueueResult]:
+        options = dependencies.with_ids(options)
+        calls = dependencies.after_many(self._builder, items, options)
+        self._check_remote(calls, options[dependencies.OPTION])
+        results = self._engine.run_many(calls)
+        self._register_remote(calls, options[dependencies.OPTION])
+        return results
+
+    def _register_remote(self, calls: Sequence[Call[Any]], parents: Sequence[str]) -> None:
+        """Tells other shards of the new tasks now: a parent may expire before a worker does it."""
+        for shard in {call.shard for call in calls}:
+            for other in set(map(shard_of, parents)) - {shard}:
+                with suppress(RedisUnreachable):  # the tasks exist, and workers do the rest
+                    flush_outbox(self._engine, shard, other)
+                    flush_outbox(self._engine, other, shard)
+
+    def _check_remote(self, calls: Sequence[Call[Any]], parents: Sequence[str]) -> None:
+        """Raises TaskNotFound for a missing task of another shard, which the calls cannot see."""
+        shards = {call.shard for call in calls}
+        for one in parents:
+            if shards - {shard_of(one)}:
+                self._engine.run(get_task(one))
+
+    def _enqueue(self, request: TaskRequest) -> EnqueueResult:
+        result = self._batcher.get().add(request)
+        if result.no_room:
+            result = self._enqueue_when_room(request)
+        enqueue.check_duplicate(request, result)
+        enqueue.check_replicated([result])
+        return result
+
+    def _enqueue_when_room(self, request: TaskRequest) -> EnqueueResult:
+        """Enqueues a task that found its queue full: waits for room, or raises QueueFull.
+
+        A task with on_full="reject" comes here from a batch, which must not be refused as a whole.
+        """
+        if self._shards > 1 or request.template.on_full != "reject":
+            return wait_for_room(self._engine, request)
+        return self._engine.run(enqueue_calls.enqueue(request, on_full="reject"))
+
+    def enqueue_many(
+        self, items: Iterable[Item], /, **options: Any
+    ) -> builtins.list[TaskHandle[Any]]:
+        """Enqueues `(name, args)` or `(name, args, options)` items, up to 500 in a call.
+
+        Returns the handles in order. With on_full="reject" each call is all or nothing. Raises the
+        errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
+        confirmed. `depends_on` holds for all items.
+        """
+        asked: dict[int, VerdictRequest | None] = {}
+        if dependencies.OPTION in options:
+            items = builtins.list(items) if isinstance(items, Iterable) else items
+            for at, item in enumerate(items if isinstance(items, builtins.list) else ()):
+                asked[at] = self._check_quorum(item, options)
+            results = self._enqueue_many_after(items, options)
+        else:
+            requests = self._builder.build_many(items, options)
+            for at, request in enumerate(requests):
+                if request.template.spec.name == VERDICT:
+                    asked[at] = self._verdicts().check_request(request)
+            batches = split_into_batches(requests, self._shards)
+            replies = self._engine.run_many(batch_calls(requests, batches))
+            results = self._collect_results(requests, batches, replies)
+        enqueue.check_replicated(results)
+        handles: builtins.list[TaskHandle[Any]] = [TaskHandle(self, one) for one in results]
+        for at, one in asked.items():
+            if one is not None:
+                handles[at] = VerdictHandle(self, results[at], one)
+        return handles
+
+    def _collect_results(
+        self,
+        requests: Sequence[TaskRequest],
+        batches: Sequence[tuple[str, list[int]]],
+        replies: Sequence[list[EnqueueResult]],
+    ) -> list[EnqueueResult]:
+        """Returns the results in the request of the requests. Tasks that found no room wait for it.
+
+        Raises QueueFull, DuplicateTask.
+        """
+        results: dict[int, EnqueueResult] = {}
+        for (_, places), first_reply in zip(batches, replies, strict=True):
+            reply = first_reply
+            if self._shards > 1:
+                batch = [requests[at] for at in places]
+                reply = shared_backlog.enqueue_rest(self._engine, batch, reply)
+            for at, result in zip(places, reply, strict=True):
+                done = result
+                if not result.created:
+                    if result.no_room:
+                        done = wait_for_room(self._engine, requests[at])
+                    enqueue_calls.check_duplicate(requests[at], done)
+                results[at] = done
+        return [results[at] for at in range(len(requests))]
+
+    # -- wait ----------------------------------------------------------------------------------
+
+    def run(
+        self,
+        name: str,
+        args: Mapping[str, Any] | None = None,
+        /,
+        *,
+        wait_timeout: float | None = None,
+        **options: Any,
+    ) -> Any:
+        """Enqueues a task and returns its result. Options are those of `enqueue`.
+
+        wait_timeout: seconds to wait for the result. None: without limit.
+
+        Raises the errors of `enqueue` and `result`.
+        """
+        limit = arguments.timeout("wait_timeout", wait_timeout)
+        check_may_wait(self._namespace, "task", repr(name))
+        if dependencies.OPTION in options or "quorum" in options:
+            handle = self.enqueue(name, args, **options)
+            return handle.result(limit)
+        mailbox = self._completions.get().mailbox
+        request = self._builder.build(name, args, options, mailbox=mailbox)
+        with self._completions.get().expect(request.id) as wait:
+            enqueued = self._enqueue(request)
+            if enqueued.created and enqueued.id == request.id:
+                return result_of(wait(limit))
+        return self.result(enqueued.id, timeout=limit)
+
+    def result(self, task_id: str, *, timeout: float | None = None) -> Any:
+        """Waits for the result of a task, up to `timeout` seconds. None: without limit.
+
+        The result of a task with a quorum is that of `client.verdicts.get`.
+        Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task BlockingWait.
+        """
+        queries.check_task_id(task_id)
+        limit = arguments.timeout("timeout", timeout)
+        task = self._completions.get().wait(task_id, limit)
+        result = result_of(task)
+        return self._verdicts().get(task_id) if task.name == VERDICT else result
+
+    def _verdict(self, task_id: str, asked: VerdictRequest, timeout: float | None) -> Any:
+        task = self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
+        return self._verdicts().check_result(result_of(task), asked, task_id)
+
+    # -- look ----------------------------------------------------------------------------------
+
+    def get(self, task_id: str) -> Task:
+        """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
+        return (self._engine.run(queries.get_task(task_id))).task
+
+    def why(self, task_id: str) -> str:
+        """Explains in a sentence why a task, a flow or an RQ job is not running.
+
+        Raises TaskNotFound.
+        """
+        return explain_task_or_job(self._engine, task_id)
+
+    def list(
+        self,
+        *,
+        state: TaskState | str | None = None,
+        queue: str = "",
+        name: str = "",
+        limit: int = 100,
+    ) -> builtins.list[Task]:
+        """Returns up to `limit` tasks, optionally of one state, queue or name.
+
+        They come by state: running, suspended, ready, scheduled, waiting, failed, and those that
+        have ended recently.
+        """
+        wanted = arguments.state(state)
+        return tasks.list_tasks(self._engine, state=wanted, queue=queue, name=name, limit=limit)
+
+    def logs(self, task_id: str) -> builtins.list[str]:
+        """Returns the log lines of a task, oldest first: the last 1,000, kept for a day."""
+        shard = shard_of(queries.check_task_id(task_id))
+        key = keys.log(keys.root(self._namespace, shard), task_id)
+        lines: list[bytes] = self._engine.execute(shard, "LRANGE", key, 0, -1)
+        return [line.decode(errors="replace") for line in lines]
+
+    def progress(self, task_id: str) -> dict[str, Any] | None:
+        """Returns {"done", "total", "message", "fraction"}, or None before the first report."""
+        return (self.get(task_id)).progress
+
+    def follow(self, task_id: str, *, timeout: float | None = None) -> Iterator[Task]:
+        """Yields a task now, and whenever its state, attempt or progress has changed.
+
+        The last one has ended, and has its `result` or `error`. All tasks that a client follows are
+        read together, on one connection per shard, up to five times a second; what happens between
+        two reads is skipped. Large arguments and the position in the queue are not read.
+
+        timeout: seconds for the whole stream, checked after each read. None: without limit.
+
+        Raises TaskNotFound, WaitTimeout, UnrecognizedData, RedisUnreachable; in a task
+        BlockingWait.
+        """
+        queries.check_task_id(task_id)
+        return self._poller.follow(task_id, arguments.timeout("timeout", timeout))
+
+    # -- change --------------------------------------------------------------------------------
+
+    def cancel(self, task_id: str, *, reason: str = "cancelled by request") -> Cancellation:
+        """Cancels a waiting task, or asks the worker of a running one to stop it.
+
+        What it has spawned is cancelled too, at any depth, unless it was spawned as detached.
+        Raises TaskNotFound.
+        """
+        queries.check_task_id(task_id)
+        reason = arguments.reason(reason)
+        first = self._engine.run(cancel_first_page(task_id, reason=reason))
+        cancellation, more = first
+        for _ in range(CANCEL_PAGES_MAX if more else 0):
+            page = self._engine.run(promote_due(shard_of(task_id)))
+            if page.due_in_ms != 0:
+                break
+        if self._shards > 1:
+            with suppress(RedisUnreachable):
+                flush_outboxes(self._engine, shard_of(task_id))
+        return cancellation
+
+    def retry(self, task_id: str) -> Task:
+        """Makes a failed, cancelled or scheduled task ready now. Raises TaskNotFound, Conflict.
+
+        A failed flow goes on with its step. A logged warning says if a flow does not go on at once.
+        """
+        queries.check_task_id(task_id)
+        (answer,) = requeue_and_warn(self._engine, [task_id], dead_letters.RETRYABLE)
+        if answer in {"missing", "foreign"}:
+            with suppress(FlowNotFound):
+                flow = flow_lookup.get_flow_view(self._engine, task_id, steps=False)
+                raise TaskNotFound(
+                    f"{task_id} is flow {flow.name!r}, not a task: use `client.flows.retry`.",
+                    id=task_id,
+                    flow=flow.name,
+                )
+            raise TaskNotFound(f"There is no task {task_id} that could be retried.", id=task_id)
+        if answer != "ok":
+            raise Conflict(
+                f"Task {task_id} is {answer}: only failed, cancelled or scheduled ones can be "
+                "retried.",
+                id=task_id,
+                state=answer,
+            )
+        return (self._engine.run(queries.get_task(task_id))).task
+
+    @overload
+    def claim(self, task_id: str, *, expected_version: int | None = None, me: str) -> Claim: ...
+
+    @overload
+    def claim(
+        self,
+        *,
+        me: str,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        names: Collection[str] = (),
+        queues: Collection[str] = (),
+        lease: float | timedelta = CLAIM_LEASE_S,
+        wait: float | timedelta | None = 0,
+    ) -> ClaimedTask | None: ...
+
+    def claim(
+        self,
+        task_id: str | EllipsisType = ...,
+        *,
+        expected_version: int | None = None,
+        me: str,
+        role: str = "",
+        capabilities: Collection[str] = (),
+        names: Collection[str] = (),
+        queues: Collection[str] = (),
+        lease: float | timedelta = CLAIM_LEASE_S,
+        wait: float | timedelta | None = 0,
+    ) -> Claim | ClaimedTask | None:
+        """Claims one task, which the caller then runs itself, without a worker.
+
+        Without `task_id` it returns the most urgent task that fits, or None if none may start.
+        me: the name of the agent, by which its statistics are kept.
+        role, capabilities: what the agent has. A task fits if it requires nothing else.
+        names: only tasks of these names. Without them, an agent with a role or capabilities takes
+        only tasks that require some of these; one with neither takes any task of its queues.
+        queues: the first ones are preferred. Default: the queue "default".
+        lease: seconds without a beat after which the task is back, from 0.1 to 12 hours.
+        wait: seconds to wait for a task. None: without limit.
+
+        With `task_id` it claims that task for 10 seconds; go on with `claimed(claim.key)`.
+        expected_version: the version that the caller saw; another one is a Conflict.
+
+        Raises InvalidName, InvalidOption, InvalidTime; with `task_id` Conflict, TaskNotFound.
+        """
+        if isinstance(task_id, EllipsisType):
+            from coordq.client.claims._sync.claim_next import claim_next
+            from coordq.client.claims.held_claim import make_claimant
+
+            if expected_version is not None:
+                raise InvalidOption("expected_version needs a task_id.", option="expected_version")
+            agent = make_claimant(
+                me, role=role, capabilities=capabilities, names=names, queues=queues, lease=lease
+            )
+            wait_s = arguments.timeout("wait", wait)
+            held = claim_next(self._engine, agent, wait_s)
+            return None if held is None else ClaimedTask(self._engine, held, self._memory)
+        if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
+            raise InvalidOption(
+                "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
+            )
+        queries.check_task_id(task_id)
+        version = -1 if expected_version is None else whole("expected_version", expected_version)
+        arguments.claimant(me)
+        return self._engine.run(
+            claim.claim_one(task_id, version=version, claimant=me, nonce=uuid4().hex)
+        )
+
+    def claimed(self, token: str) -> ClaimedTask:
+        """Returns a task that was claimed before, also by another process, and renews its lease.
+
+        token: that of a claimed task, or the `key` of a claim by id.
+
+        Raises InvalidOption, StaleClaim.
+        """
+        from coordq.client.claims._sync.claim_next import from_token
+
+        held = from_token(self._engine, token)
+        return ClaimedTask(self._engine, held, self._memory)
+
+    # -- approvals and signals -----------------------------------------------------------------
+
+    def approve(
+        self,
+        task_id: str,
+        step: str = "",
+        *,
+        by: str = "",
+        note: str = "",
+        value: Any = None,
+        key: str = "",
+    ) -> None:
+        """Approves what a task waits for, so that it goes on.
+
+        task_id: the task; or a flow, whose step is named by `step`.
+        value: what the task receives.
+        key: which approval of a handler; "deploy#2" is only the second one with the key "deploy".
+            Default: the one that it waits for now.
+
+        Raises TaskNotFound, FlowNotFound, and Conflict when the task waits for no approval.
+        """
+        approvals.answer(
+            self._engine, task_id, step, approved=True, by=by, note=note, value=value, key=key
+        )
+
+    def reject(
+        self, task_id: str, step: str = "", *, by: str = "", note: str = "", key: str = ""
+    ) -> None:
+        """Rejects what a task waits for: a step fails, a handler gets ApprovalRejected.
+
+        Arguments and errors are those of `approve`.
+        """
+        approvals.answer(self._engine, task_id, step, approved=False, by=by, note=note, key=key)
+
+    def signal(self, name: str, value: Any = None, *, ttl: float | timedelta = 0) -> int:
+        """Sends a signal to all tasks that wait for it. Returns their number.
+
+        value: JSON that the tasks receive.
+        ttl: seconds for which it is kept for later waits. Kept signals are a queue: each task
+            receives each of them once, oldest first.
+
+        Raises Conflict when 1,000 signals of that name are kept already.
+        """
+        nonce, woken = new_id(), 0
+        for shard in range(self._shards):
+            more = True
+            while more:
+                reply = self._engine.run(
+                    waits.send_signal(shard, name, value, ttl=ttl, nonce=nonce)
+                )
+                woken, more = woken + reply.woken, reply.more
+        return woken
+
+    def close(self) -> None:
+        """Sends what is pending, and stops waiting for results."""
+        self._batcher.close()
+        self._completions.close()

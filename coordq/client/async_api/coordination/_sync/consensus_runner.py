@@ -1,0 +1,30 @@
+# Generated from ../consensus_runner.py by scripts/generate_sync_client.py: do not edit.
+"""Runs the calls of `client.consensus`, its groups, logs and terms on shared connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from coordq.client.consensus.store_connections import StoreConnections
+from coordq.client.pairs.sync_loop_runner import LoopRunner
+from coordq.consensus.store import ConsensusStoreProtocol
+from coordq.engine.loop_local import LoopLocal
+
+R = TypeVar("R")
+
+
+class ConsensusRunner:
+    """Gives each call the connections of the event loop that it runs on."""
+
+    def __init__(self, open_store: Callable[[str], ConsensusStoreProtocol]) -> None:
+        self._loop = LoopRunner()
+        self._connections = LoopLocal(lambda: StoreConnections(open_store))
+
+    def run(self, work: Callable[[StoreConnections], Coroutine[Any, Any, R]]) -> R:
+        """Returns the result of `work`. Raises ClientClosed."""
+        return self._loop.run(lambda: self._connections.get().run(work))
+
+    def close(self) -> None:
+        """Resigns all terms, and disconnects."""
+        self._loop.close(self._connections.close)

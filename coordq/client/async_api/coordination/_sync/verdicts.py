@@ -1,0 +1,131 @@
+# Generated from ../verdicts.py by scripts/generate_sync_client.py: do not edit.
+"""`client.verdicts`: verified results of judges, their records, and evidence against them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from coordq import clock
+from coordq.client.async_api._sync.base import APIBase
+from coordq.client.result import result_of
+from coordq.consensus.byzantine.evidence import Evidence
+from coordq.consensus.byzantine.judge_list import JudgeList
+from coordq.consensus.byzantine.judge_record import JudgeRecord, choose_judges
+from coordq.engine import keys
+from coordq.engine.sync_engine import Engine
+from coordq.engine.verdicts import verdict_keys
+from coordq.errors import Conflict, InvalidCertificate, InvalidEvidence, UnrecognizedData
+from coordq.json_fields import read_json
+from coordq.names import check_name
+from coordq.stored_data import log_unreadable
+from coordq.work import queries
+from coordq.work.enqueue import TaskRequest
+from coordq.work.flow.result_refs import FROM
+from coordq.work.payload import dump_args
+from coordq.work.verdicts.quorum import Quorum, write_header
+from coordq.work.verdicts.records import read_records
+from coordq.work.verdicts.verdict import Verdict, VerdictRequest, read_dissent
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.coordination._sync.judges import JudgesAPI
+
+LIST_VALID_S: Final = 1.0
+
+
+class VerdictsAPI(APIBase):
+    """The results of tasks with `quorum=`. All methods raise the errors of `client.judges.list`."""
+
+    def __init__(self, engine: Engine, judges: JudgesAPI) -> None:
+        super().__init__(engine)
+        self._judges = judges
+        self._root = keys.root(engine.namespace, 0)
+        self._lists: dict[str, tuple[float, JudgeList]] = {}
+
+    def get(self, task_id: str) -> Verdict:
+        """Returns the verdict of a task, for an hour also with the dissent that came late.
+
+        The certificate is checked against the task as Redis holds it, which a worker can rewrite.
+        A task's own handle, and `verify`, check it against what you asked.
+
+        Raises TaskNotFound, TaskFailed, TaskCancelled, InvalidCertificate, InvalidOption for a task
+        without a quorum, and Conflict for one that has not ended.
+        """
+        task = (self._engine.run(queries.get_task(task_id))).task
+        has_inputs = task.spec.flow and FROM in (task.args or ())
+        request = VerdictRequest.of(task.spec.headers, None if has_inputs else task.args)
+        if not task.state.ended:
+            raise Conflict(f"Task {task_id} has no verdict yet. Ask `coordq why {task_id}`.")
+        verdict = self.check_result(result_of(task), request, task_id)
+        key = verdict_keys.verdict_dissent(self._root, verdict.certificate.decision.id)
+        with suppress(ValueError, UnrecognizedData):
+            dissent = read_dissent(read_json(self._engine.execute(0, "GET", key)))
+            return replace(verdict, dissent=dissent or verdict.dissent)
+        return verdict
+
+    def verify(
+        self,
+        result: Any,
+        task: str,
+        args: Mapping[str, Any] | None = None,
+        *,
+        quorum: Quorum | None = None,
+        task_id: str | None = None,
+    ) -> Verdict:
+        """Checks that a verdict in JSON, as a flow step or a spawned task gives it, answers a call.
+
+        task, args: the name and the arguments that the verdict must be for.
+        quorum: what was asked for; by default `Quorum()`.
+        task_id: without it, an earlier verdict on the same call is accepted too.
+
+        Raises InvalidCertificate.
+        """
+        headers = write_header(task, quorum or Quorum())
+        request = VerdictRequest.of(headers, read_json(dump_args(task, args)))
+        return self.check_result(result, request, task_id)
+
+    def records(self, group: str = "default") -> dict[str, JudgeRecord]:
+        """Returns how each listed judge has behaved, by name, as the workers counted it."""
+        judge_list = self.trusted_list(group)
+        key = verdict_keys.judge_records(self._root, group)
+        return read_records(judge_list, self._engine.execute(0, "HGETALL", key))
+
+    def evidence(self, group: str = "default") -> list[Evidence]:
+        """Returns the latest verified proof against each judge, for `client.judges.exclude`."""
+        judge_list = self.trusted_list(group)
+        key = verdict_keys.judge_evidence(self._root, group)
+        found = []
+        for stored in self._engine.execute(0, "HVALS", key):
+            try:
+                evidence = Evidence.decode(stored)
+                evidence.verify(judge_list)
+            except InvalidEvidence as error:
+                log_unreadable("evidence in group", group, error)
+            else:
+                found.append(evidence)
+        return sorted(found, key=lambda evidence: evidence.judge)
+
+    def trusted_list(self, group: str = "default", *, fresh: bool = False) -> JudgeList:
+        """Returns the list of judges that certificates are checked against, at most 1 s old."""
+        read_at, known = self._lists.get(check_name("group", group), (0.0, None))
+        if known is not None and not fresh and clock.monotonic() - read_at < LIST_VALID_S:
+            return known
+        latest = self._judges.list(group)
+        self._lists[group] = clock.monotonic(), latest
+        return latest
+
+    def check_request(self, task: TaskRequest) -> VerdictRequest:
+        """Refuses a task that no judges can decide, before it is enqueued. For `client.tasks`."""
+        request = VerdictRequest.of(task.template.spec.headers, read_json(task.args))
+        judge_list = self.trusted_list(request.quorum.group)
+        choose_judges(judge_list, {}, request_id=task.id, faults=request.quorum.faults)
+        return request
+
+    def check_result(self, result: Any, request: VerdictRequest, task_id: str | None) -> Verdict:
+        """Returns the verdict in a result, or raises InvalidCertificate. For `client.tasks`."""
+        group = request.quorum.group
+        with suppress(InvalidCertificate):  # the list may have changed within the last second
+            return request.verify(result, task_id, self.trusted_list(group))
+        return request.verify(result, task_id, self.trusted_list(group, fresh=True))

@@ -1,0 +1,22 @@
+# Generated from ../agent_directory.py by scripts/generate_sync_client.py: do not edit.
+"""Keeps a process's copy of the agent registry up to date."""
+
+from __future__ import annotations
+
+from coordq.clock import monotonic
+from coordq.engine.sync_engine import Engine
+from coordq.fleet import own_changes
+from coordq.fleet.agents import registry
+from coordq.fleet.agents.directory import Directory
+
+
+def update_directory(engine: Engine, directory: Directory, *, afresh: bool = False) -> None:
+    """Updates the local copy of the registry.
+
+    afresh: also the heartbeats, however recent they are.
+    """
+    began_s = monotonic()
+    is_changed = own_changes.AGENTS.changed_since(directory.read_s)
+    live = afresh or is_changed or directory.is_stale(began_s)
+    news = engine.run(registry.get_agents(directory.revision, live=live))
+    directory.apply(news, began_s)

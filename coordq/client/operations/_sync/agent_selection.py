@@ -1,0 +1,120 @@
+# Generated from ../agent_selection.py by scripts/generate_sync_client.py: do not edit.
+"""Chooses among agents: recommendations and load balancers, for both clients.
+
+The breaker of an agent has the subject `agent:<name>`. Only breakers of agents that would be chosen
+are read, and cached for a second, so that a thousand agents do not cost a thousand reads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+from coordq.client.operations._sync.agent_directory import update_directory
+from coordq.clock import monotonic
+from coordq.engine.sync_engine import Engine
+from coordq.errors import AgentNotFound
+from coordq.fleet import own_changes
+from coordq.fleet.agents.directory import AgentQuery, AgentView, Directory
+from coordq.fleet.agents.recommend import CLOSED, OPEN
+from coordq.fleet.balance.balancer import Balancer, BalancerCandidate
+from coordq.fleet.breaker.store import breaker_subject
+
+if TYPE_CHECKING:
+    pass
+
+CACHED_S: Final = 1.0
+AGENTS_MAX: Final = 1000
+
+
+class BreakerSnapshot:
+    """The cached breaker states of agents. Threads may share it: each state is replaced at once."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.states: dict[str, str] = {}
+        self._read_s: dict[str, float] = {}
+        self._cleared_s = float("-inf")
+
+    def stale(self, chosen: Iterable[str]) -> list[str]:
+        """Returns the agents whose state must be read.
+
+        These are the chosen ones and all whose breaker was not closed.
+        """
+        now = monotonic()
+        if own_changes.BREAKERS.changed_since(self._cleared_s):
+            self._read_s, self._cleared_s = {}, now
+        kept_off = [name for name, state in self.states.copy().items() if state != CLOSED]
+        return [
+            name
+            for name in dict.fromkeys((*chosen, *kept_off))
+            if now - self._read_s.get(name, float("-inf")) >= CACHED_S
+        ]
+
+    def ask(self, agents: Collection[str]) -> None:
+        """Reads the states of some agents' breakers."""
+        from coordq.client.async_api._sync.breakers import read_states
+
+        names, began_s = list(agents)[:AGENTS_MAX], monotonic()
+        found = read_states(self._engine, [breaker_subject(n) for n in names])
+        now = float("-inf") if own_changes.BREAKERS.changed_since(began_s) else monotonic()
+        if len(self.states) > 2 * AGENTS_MAX:
+            self.states, self._read_s = {}, {}
+        for name in names:
+            self.states[name] = found.get(breaker_subject(name), CLOSED)
+            self._read_s[name] = now
+
+
+class CandidatePool:
+    """The agents among which a load balancer picks, read again every second."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        directory: Directory,
+        breakers: BreakerSnapshot,
+        balancer: Balancer,
+        query: AgentQuery,
+    ) -> None:
+        self._engine = engine
+        self.balancer = balancer
+        self._directory = directory
+        self._breakers = breakers
+        self._asked = query
+        self._views: dict[str, AgentView] = {}
+        self._seen_s = float("-inf")
+
+    def pick(self) -> AgentView:
+        """Picks an agent. Raises AgentNotFound when there is none."""
+        now_s = monotonic()
+        if now_s - self._seen_s >= CACHED_S or own_changes.AGENTS.changed_since(self._seen_s):
+            update_directory(self._engine, self._directory)
+            self._views = {view.name: view for view in self._directory.find_all(self._asked)}
+            self._seen_s = now_s
+        while True:
+            views, states = self._views, self._breakers.states
+            name = self.balancer.pick([_candidate(view, states) for view in views.values()])
+            try:
+                stale = self._breakers.stale([] if name is None else [name])
+                self._breakers.ask(stale)
+            except BaseException:
+                self._undo(name)
+                raise
+            if name is not None and self._breakers.states.get(name) != OPEN:
+                return views[name]
+            self._undo(name)
+            if name is None and not stale:
+                raise self._none_left(len(views))
+
+    def _undo(self, name: str | None) -> None:
+        if name is not None:
+            self.balancer.cancel_pick(name)
+
+    def _none_left(self, amount: int) -> AgentNotFound:
+        if not amount:
+            return AgentNotFound("No online agent matches the query.")
+        return AgentNotFound(f"None of {amount} agents may be picked: their breakers are open.")
+
+
+def _candidate(view: AgentView, states: Mapping[str, str]) -> BalancerCandidate:
+    return BalancerCandidate(view.name, view.weight, view.running, states.get(view.name, CLOSED))

@@ -1,0 +1,55 @@
+# Generated from ../flow_lookup.py by scripts/generate_sync_client.py: do not edit.
+"""Reads flows, for both clients and for explanations of tasks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coordq.engine.sync_engine import Engine
+from coordq.errors import TaskNotFound
+from coordq.work.flow import store
+from coordq.work.flow.status import queries
+from coordq.work.flow.status.cause import describe_cause
+from coordq.work.flow.status.queries import check_id
+from coordq.work.flow.status.view import EdgeView, FlowView, StepView
+from coordq.work.queries import notify_on_completion
+from coordq.work.task import TaskState
+
+
+def get_flow_view(engine: Engine, flow_id: str, *, steps: bool) -> FlowView:
+    """Reads a flow, with its steps or without. Raises FlowNotFound, UnrecognizedData."""
+    view = engine.run(queries.get_flow(check_id(flow_id)))
+    if not steps:
+        return view
+    return _whole(engine, view)
+
+
+def _whole(engine: Engine, view: FlowView) -> FlowView:
+    """Adds the steps and edges of a flow, page by page."""
+    found: list[StepView] = []
+    edges: list[EdgeView] = []
+    at, pages = 0, 1
+    while at < pages:
+        page = engine.run(queries.get_graph_page(view.id, at))
+        found += page.steps
+        edges += page.edges
+        at, pages = at + 1, page.pages
+    whole = replace(view, steps=tuple(found), edges=tuple(edges))
+    whole = replace(whole, cause=describe_cause(whole))
+    step = whole.returned_step()
+    if step is None or view.state != TaskState.SUCCEEDED or step.state != TaskState.SUCCEEDED:
+        return whole
+    try:
+        (task,) = engine.run(notify_on_completion([step.id]))
+    except TaskNotFound:  # it has expired since
+        return whole
+    return replace(whole, result=task.result)
+
+
+def delete_flow(engine: Engine, flow_id: str) -> None:
+    """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
+    get_flow_view(engine, flow_id, steps=False)
+    more = True
+    while more:
+        done = engine.run(store.delete(flow_id))
+        more = done.more

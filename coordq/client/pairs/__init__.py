@@ -1,0 +1,1 @@
+"""What is written twice, since it shares connections on one side and blocks on the other."""

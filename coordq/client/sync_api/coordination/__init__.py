@@ -1,1 +1,0 @@
-"""The APIs of the sync client for consensus, gossip and verdicts."""
