@@ -119,8 +119,7 @@ async def _refresh_seeds(member: LocalMember, engine: AsyncEngine, given: tuple[
     pause_s = 1.0  # short at first: processes that start together are not registered yet
     while True:
         with suppress(CoordqError):  # without Redis the last seeds stay
-            operation = find_seeds(engine, limit=SEEDS_LIMIT)
-            member.set_seeds((*given, *(await operation).values()))
+            member.set_seeds((*given, *(await find_seeds(engine, limit=SEEDS_LIMIT)).values()))
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, SEEDS_S)
 

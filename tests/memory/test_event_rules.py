@@ -168,9 +168,7 @@ def test_rules_and_track_records_are_bounded(client: Client) -> None:
     client.engine.run(record(1, 0, (b"", b"1-1"), runs, (), summaries=ended))
 
     assert set(client.memory.track_records()) == set(runs[5:])
-    summaries = read_summaries(
-        client.engine,
-    )
+    summaries = read_summaries(client.engine)
     assert {one.id for one in summaries} == {f"t{number}" for number in range(5, 2005)}
     with pytest.raises(Refused, match="100 rules"):
         client.memory.set_rule("more")

@@ -326,7 +326,7 @@ def test_a_client_with_another_store_is_refused(
         assert wrong.memory.forget(cold.id)
         assert wrong.found(tiers=["warm"]) == tiers.found() == {"warm": "warm"}
         assert (tiers.cold.purge(), tiers.rows()) == (0, ["cold"])
-        monkeypatch.setattr("coordq.client.memory.cold_tier.TOMBSTONE_MS", -1000)
+        monkeypatch.setattr("coordq.client.memory._sync.cold_tier.TOMBSTONE_MS", -1000)
         assert (tiers.cold.purge(), tiers.rows()) == (1, [])
 
         wrong.memory.adopt_cold_store()

@@ -5,38 +5,29 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, Final
 
 from coordq.engine import keys
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import BLOCK_S, Argument
+from coordq.engine.call import BLOCK_S, PAGE, Argument
 from coordq.engine.schema import read_time
 from coordq.work.events import Event, read_entry
-
-PAGE: Final = 500
 
 
 async def read_events_async(
     engine: AsyncEngine, after: str, *, follow: bool
 ) -> AsyncIterator[Event]:
     """Yields the events of all shards after a position, and with `follow` waits for more."""
-    start = await _last_position(engine) if after == "$" else after
+    start = str(read_time(await engine.execute(0, "TIME"))) if after == "$" else after
     positions = dict.fromkeys(range(engine.shards), start)
     block_s = BLOCK_S / engine.shards if follow else 0.0
     while True:
         found = False
         for shard, position in positions.items():
-            page = _read_page(engine, shard, position, block_s)
-            for event in await page:
+            for event in await _read_page(engine, shard, position, block_s):
                 positions[shard], found = event.at, True
                 yield event
         if not (found or follow):
             return
-
-
-async def _last_position(engine: AsyncEngine) -> str:
-    """Returns the position in the stream for events from now on."""
-    return f"{read_time(await engine.execute(0, 'TIME'))}"
 
 
 async def _read_page(engine: AsyncEngine, shard: int, after: str, block_s: float) -> list[Event]:
@@ -44,6 +35,6 @@ async def _read_page(engine: AsyncEngine, shard: int, after: str, block_s: float
     key = keys.events(keys.root(engine.namespace, shard))
     block: tuple[Argument, ...] = ("BLOCK", int(block_s * 1000)) if block_s else ()
     words = ("XREAD", "COUNT", PAGE, *block, "STREAMS", key, after)
-    reply: Any = await engine.execute(shard, *words, timeout_s=block_s)
+    reply = await engine.execute(shard, *words, timeout_s=block_s)
     entries = reply[0][1] if reply else []
     return [event for entry in entries for event in read_entry(shard, entry)]

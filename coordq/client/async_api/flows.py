@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.progress_poller import AsyncProgressPoller
-from coordq.client.operations import flow_lookup, flows
+from coordq.client.operations import flows
 from coordq.client.operations.flow_lookup import delete_flow, get_flow_view
 from coordq.client.operations.flows import flow_failed, render, to_plan
 from coordq.client.pairs.async_completion_waiter import AsyncCompletionWaiter
@@ -115,11 +115,6 @@ class AsyncFlowsAPI(AsyncAPIBase):
         RedisUnreachable.
         """
         plan = to_plan(flow, self._shards)
-        await self._run_flow(plan, force=force, durability=durability)
-        return AsyncFlowHandle(self, plan.id)
-
-    async def _run_flow(self, plan: FlowPlan, *, force: bool, durability: str) -> None:
-        """Submits a flow page by page, and starts it. Raises NotReplicated, ReadOnly, RedisFull."""
         if durability not in ("primary", "replica"):
             raise InvalidOption(
                 f"durability={durability!r}: use one of primary, replica.", option="durability"
@@ -129,7 +124,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         launch = store.start(plan, force=force)
         if durability == "primary":
             await self._engine.run(launch)
-            return
+            return AsyncFlowHandle(self, plan.id)
 
         def read(reply: Any) -> bool:
             launch.read(reply)
@@ -143,6 +138,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
                 "primary and runs, unless that is lost before a replica has caught up.",
                 ids=[plan.id],
             )
+        return AsyncFlowHandle(self, plan.id)
 
     async def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
@@ -184,7 +180,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
 
     async def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
         """Returns a flow as it is now, with its steps or without. Raises FlowNotFound."""
-        return await flow_lookup.get_flow_view(self._engine, flow_id, steps=steps)
+        return await get_flow_view(self._engine, flow_id, steps=steps)
 
     async def list(
         self, *, state: str = "", name: str = "", limit: int = 100
@@ -343,7 +339,7 @@ class AsyncFlowPoller(AsyncProgressPoller["FlowProgress"]):
         for one in ids:
             try:
                 found[one] = await read_flow_progress(
-                    self._engine, await flow_lookup.get_flow_view(self._engine, one, steps=True)
+                    self._engine, await get_flow_view(self._engine, one, steps=True)
                 )
             except RedisUnreachable:  # each of the others would wait for Redis again
                 raise

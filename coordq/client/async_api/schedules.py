@@ -83,7 +83,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
 
     async def get(self, name: str) -> ScheduleView:
         """Returns a schedule and its last runs. Raises ScheduleNotFound, UnrecognizedData."""
-        return await schedules.get(self._engine, name)
+        return await get(self._engine, name)
 
     async def pause(self, name: str) -> ScheduleView:
         """Enqueues nothing until the schedule is resumed. Raises ScheduleNotFound."""
@@ -114,14 +114,6 @@ class AsyncSchedulesAPI(AsyncAPIBase):
 
         Raises ScheduleNotFound, QueueFull, ReadOnly.
         """
-        enqueued = await self._trigger(name)
-        return AsyncTaskHandle(self._tasks, enqueued)
-
-    async def _trigger(self, name: str) -> EnqueueResult:
-        """Enqueues the task of a schedule now, also of a paused one.
-
-        Raises ScheduleNotFound, QueueFull, ReadOnly.
-        """
         shard = shard_of_schedule(check_name("schedule", name), self._shards)
         while True:
             _, view = await read_existing(self._engine, name)
@@ -135,7 +127,7 @@ class AsyncSchedulesAPI(AsyncAPIBase):
                     raise full_error(full, request.template.spec.queue) from error
                 continue
             if done.outcome == "fired":
-                return EnqueueResult(done.detail)
+                return AsyncTaskHandle(self._tasks, EnqueueResult(done.detail))
 
     async def delete(self, name: str) -> None:
         """Deletes a schedule. Tasks that it has enqueued stay. Raises ScheduleNotFound."""

@@ -37,7 +37,6 @@ from coordq.ids import new_id, shard_of
 from coordq.number_validation import whole
 from coordq.work import approvals_and_signals as waits
 from coordq.work import claim, dead_letters, enqueue, queries
-from coordq.work import enqueue as enqueue_calls
 from coordq.work.cancel import Cancellation, cancel_first_page
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
@@ -202,7 +201,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         """
         if self._shards > 1 or request.template.on_full != "reject":
             return await wait_for_room(self._engine, request)
-        return await self._engine.run(enqueue_calls.enqueue(request, on_full="reject"))
+        return await self._engine.run(enqueue.enqueue(request, on_full="reject"))
 
     async def enqueue_many(
         self, items: Iterable[Item], /, **options: Any
@@ -242,7 +241,7 @@ class AsyncTasksAPI(AsyncAPIBase):
         batches: Sequence[tuple[str, list[int]]],
         replies: Sequence[list[EnqueueResult]],
     ) -> list[EnqueueResult]:
-        """Returns the results in the request of the requests. Tasks that found no room wait for it.
+        """Returns the results in the order of the requests. Tasks that found no room wait for it.
 
         Raises QueueFull, DuplicateTask.
         """
@@ -257,7 +256,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 if not result.created:
                     if result.no_room:
                         done = await wait_for_room(self._engine, requests[at])
-                    enqueue_calls.check_duplicate(requests[at], done)
+                    enqueue.check_duplicate(requests[at], done)
                 results[at] = done
         return [results[at] for at in range(len(requests))]
 
@@ -311,7 +310,7 @@ class AsyncTasksAPI(AsyncAPIBase):
 
     async def get(self, task_id: str) -> Task:
         """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
-        return (await self._engine.run(queries.get_task(task_id))).task
+        return (await self._engine.run(get_task(task_id))).task
 
     async def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -408,7 +407,7 @@ class AsyncTasksAPI(AsyncAPIBase):
                 id=task_id,
                 state=answer,
             )
-        return (await self._engine.run(queries.get_task(task_id))).task
+        return (await self._engine.run(get_task(task_id))).task
 
     @overload
     async def claim(

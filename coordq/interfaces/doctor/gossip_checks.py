@@ -32,9 +32,7 @@ def check_gossip(client: Client) -> Iterator[DoctorFinding]:
     from coordq.engine.gossip.values import member_name
     from coordq.fleet.gossip.local_member import LocalMember
 
-    registered = find_seeds(
-        client.engine,
-    )
+    registered = find_seeds(client.engine)
     seeds = (*parse_seeds(settings.get("GOSSIP", "")), *registered.values())
     if not seeds:
         return

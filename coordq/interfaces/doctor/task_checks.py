@@ -56,9 +56,7 @@ def _unserved(client: Client) -> Iterator[DoctorFinding]:
 
 
 def _claimants(client: Client) -> set[Claimant]:
-    return active_claimants(
-        client.engine,
-    )
+    return active_claimants(client.engine)
 
 
 def _why_unserved(

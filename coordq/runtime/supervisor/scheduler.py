@@ -103,8 +103,7 @@ class Scheduler(ShardService):
             outcome = (await term.run(call)).outcome
             if outcome == "full" and term.shards > 1:
                 request = view.schedule.task_request(slot_ms or 0, shard=shard)
-                search = find_room(term.engine, [request])
-                is_full = await search
+                is_full = await find_room(term.engine, [request])
                 outcome = (await term.run(store.with_full_queue(call) if is_full else call)).outcome
             self.counts[outcome] += 1
             if outcome in {"full", "changed"}:

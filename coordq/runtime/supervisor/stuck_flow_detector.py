@@ -135,8 +135,7 @@ class StuckFlowDetector(ShardService):
             return None
         waiting = await self._suspended(term, view)
         for step in blockers.oldest_steps(view, TaskState.READY):
-            plan = explain.explain_task(term.engine, step.id)
-            why = await plan
+            why = await explain.explain_task(term.engine, step.id)
             waiting.append(
                 (step, None if why.startswith(WAITS_ITS_TURN) else f"is ready, but: {why}")
             )

@@ -72,17 +72,16 @@ class TopologyReconciler(LeaderService):
         self, term: LeadershipTerm, version: int, topology: Topology, why: str
     ) -> None:
         """Set a topology in place of a version, unless somebody else has replaced that."""
-        change = fleet_settings.set_topology(
-            term.engine,
-            term.store,
-            check_topology(topology),
-            expected_version=version,
-            by=AUTHOR,
-            reason=why,
-            epoch=term.epoch,
-        )
         try:
-            await change
+            await fleet_settings.set_topology(
+                term.engine,
+                term.store,
+                check_topology(topology),
+                expected_version=version,
+                by=AUTHOR,
+                reason=why,
+                epoch=term.epoch,
+            )
         except Conflict:  # the next round reads the new one
             self.counts["conflicts"] += 1
         else:

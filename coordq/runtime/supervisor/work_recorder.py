@@ -44,9 +44,7 @@ class WorkRecorder(ShardService):
         settings = await term.run(get_settings())
         self._active = settings.active
         if settings.head_start_ms:
-            records = await read_stored(
-                term.engine,
-            )
+            records = await read_stored(term.engine)
             await update_directory(term.engine, self._directory)
             fields = await asyncio.to_thread(preferences, records, self._directory, settings.now_ms)
             for shard in range(term.shards):

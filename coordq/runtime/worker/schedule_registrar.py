@@ -68,9 +68,7 @@ class ScheduleRegistrar:
         elif incarnation != self._stored_incarnation:  # Redis may have lost its data
             await self._add(declared, may_replace=False)
         elif declared and not self._leader_checked:
-            if not await schedules.has_scheduler(
-                self._engine,
-            ):
+            if not await schedules.has_scheduler(self._engine):
                 _log.warning("%s", schedules.NO_SUPERVISOR)
             self._leader_checked = True
         self._stored, self._stored_incarnation = loaded, incarnation
@@ -97,9 +95,7 @@ class ScheduleRegistrar:
     async def _delete_undeclared(
         self, declared: dict[str, str], tasks: dict[str, list[str]]
     ) -> None:
-        for view in await schedules.list_schedules(
-            self._engine,
-        ):
+        for view in await schedules.list_schedules(self._engine):
             name, agent, task = view.name, view.schedule.declared_by, view.schedule.task
             if name in declared or agent not in tasks:
                 continue

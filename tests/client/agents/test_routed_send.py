@@ -135,11 +135,10 @@ def test_a_half_open_breaker_halves_the_score(
     """As in a recommendation, the agent is chosen only if no other is half as similar."""
     states = dict.fromkeys(("agent:ann",), "half-open")
 
-    def fake_states(names: Any) -> Any:
-        yield from ()
+    def fake_states(_engine: object, names: Any) -> Any:
         return {name: states.get(name, "closed") for name in names}
 
-    monkeypatch.setattr("coordq.client.operations.breakers.states", fake_states)
+    monkeypatch.setattr("coordq.client.async_api._sync.breakers.read_states", fake_states)
 
     assert fleet.bus.route(CHARGE, 1).sent[0].to == "bob"
     fleet.agents.unregister("bob")

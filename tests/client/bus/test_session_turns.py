@@ -237,7 +237,7 @@ def test_an_error_reply_raises_in_the_asker(
         except AskFailed as error:
             errors.append(error)
 
-    asking = threading.Thread(target=OP_ask)
+    asking = threading.Thread(target=ask)
     asking.start()
     question = mailboxes["bob"].receive(60)
     assert question is not None

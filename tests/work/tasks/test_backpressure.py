@@ -196,7 +196,8 @@ def test_removing_the_limit_wakes_producers(shard: ShardClient) -> None:
 @pytest.fixture
 def long_block(monkeypatch: pytest.MonkeyPatch) -> None:
     """Blocked producers sleep for more than a minute, so a lost wake-up is noticed."""
-    monkeypatch.setattr("coordq.client.operations.tasks.BLOCK_S", 90.0)
+    for module in ("tasks", "_sync.tasks"):
+        monkeypatch.setattr(f"coordq.client.operations.{module}.BLOCK_S", 90.0)
 
 
 def drain(shard: ShardClient) -> None:

@@ -4,36 +4,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
 
 from coordq.engine import keys
-from coordq.engine.call import BLOCK_S, Argument
+from coordq.engine.call import BLOCK_S, PAGE, Argument
 from coordq.engine.schema import read_time
 from coordq.engine.sync_engine import Engine
 from coordq.work.events import Event, read_entry
 
-PAGE: Final = 500
-
 
 def read_events(engine: Engine, after: str, *, follow: bool) -> Iterator[Event]:
     """Yields the events of all shards after a position, and with `follow` waits for more."""
-    start = _last_position(engine) if after == "$" else after
+    start = str(read_time(engine.execute(0, "TIME"))) if after == "$" else after
     positions = dict.fromkeys(range(engine.shards), start)
     block_s = BLOCK_S / engine.shards if follow else 0.0
     while True:
         found = False
         for shard, position in positions.items():
-            page = _read_page(engine, shard, position, block_s)
-            for event in page:
+            for event in _read_page(engine, shard, position, block_s):
                 positions[shard], found = event.at, True
                 yield event
         if not (found or follow):
             return
-
-
-def _last_position(engine: Engine) -> str:
-    """Returns the position in the stream for events from now on."""
-    return f"{read_time(engine.execute(0, 'TIME'))}"
 
 
 def _read_page(engine: Engine, shard: int, after: str, block_s: float) -> list[Event]:
@@ -41,6 +32,6 @@ def _read_page(engine: Engine, shard: int, after: str, block_s: float) -> list[E
     key = keys.events(keys.root(engine.namespace, shard))
     block: tuple[Argument, ...] = ("BLOCK", int(block_s * 1000)) if block_s else ()
     words = ("XREAD", "COUNT", PAGE, *block, "STREAMS", key, after)
-    reply: Any = engine.execute(shard, *words, timeout_s=block_s)
+    reply = engine.execute(shard, *words, timeout_s=block_s)
     entries = reply[0][1] if reply else []
     return [event for entry in entries for event in read_entry(shard, entry)]

@@ -12,7 +12,6 @@ from coordq.client import arguments
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.async_api._sync.progress_poller import ProgressPoller
 from coordq.client.operations import flows
-from coordq.client.operations._sync import flow_lookup
 from coordq.client.operations._sync.flow_lookup import delete_flow, get_flow_view
 from coordq.client.operations.flows import flow_failed, render, to_plan
 from coordq.client.pairs.sync_completion_waiter import CompletionWaiter
@@ -115,11 +114,6 @@ class FlowsAPI(APIBase):
         RedisUnreachable.
         """
         plan = to_plan(flow, self._shards)
-        self._run_flow(plan, force=force, durability=durability)
-        return FlowHandle(self, plan.id)
-
-    def _run_flow(self, plan: FlowPlan, *, force: bool, durability: str) -> None:
-        """Submits a flow page by page, and starts it. Raises NotReplicated, ReadOnly, RedisFull."""
         if durability not in ("primary", "replica"):
             raise InvalidOption(
                 f"durability={durability!r}: use one of primary, replica.", option="durability"
@@ -129,7 +123,7 @@ class FlowsAPI(APIBase):
         launch = store.start(plan, force=force)
         if durability == "primary":
             self._engine.run(launch)
-            return
+            return FlowHandle(self, plan.id)
 
         def read(reply: Any) -> bool:
             launch.read(reply)
@@ -143,6 +137,7 @@ class FlowsAPI(APIBase):
                 "primary and runs, unless that is lost before a replica has caught up.",
                 ids=[plan.id],
             )
+        return FlowHandle(self, plan.id)
 
     def result(self, flow_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the results of a flow, as the `result` of its handle does."""
@@ -184,7 +179,7 @@ class FlowsAPI(APIBase):
 
     def get(self, flow_id: str, *, steps: bool = True) -> FlowView:
         """Returns a flow as it is now, with its steps or without. Raises FlowNotFound."""
-        return flow_lookup.get_flow_view(self._engine, flow_id, steps=steps)
+        return get_flow_view(self._engine, flow_id, steps=steps)
 
     def list(self, *, state: str = "", name: str = "", limit: int = 100) -> builtins.list[FlowView]:
         """Returns flows without their steps, newest first, optionally of one state or name.
@@ -341,7 +336,7 @@ class FlowPoller(ProgressPoller["FlowProgress"]):
         for one in ids:
             try:
                 found[one] = read_flow_progress(
-                    self._engine, flow_lookup.get_flow_view(self._engine, one, steps=True)
+                    self._engine, get_flow_view(self._engine, one, steps=True)
                 )
             except RedisUnreachable:  # each of the others would wait for Redis again
                 raise

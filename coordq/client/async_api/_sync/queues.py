@@ -36,13 +36,11 @@ class QueuesAPI(APIBase):
 
     def _set_queue_options(self, name: str, **options: int | bool | None) -> Queue:
         """Changes the options of a queue on every shard. Raises InvalidOption, InvalidName."""
-        parts: list[Queue] = []
-        for shard in range(self._shards):
-            part = self._engine.run(
-                queues.set_queue_options(shard, name, shards=self._shards, **options)
-            )
-            parts.append(part)
-        return queues.merge_queues(parts)
+        shards = self._shards
+        calls = [
+            queues.set_queue_options(at, name, shards=shards, **options) for at in range(shards)
+        ]
+        return queues.merge_queues([self._engine.run(call) for call in calls])
 
     def resume(self, name: str) -> Queue:
         """Ends a pause."""
@@ -91,8 +89,7 @@ class QueuesAPI(APIBase):
 
 def read_stats(engine: Engine) -> NamespaceStats:
     """Reads queues, counters and live workers, summed over all shards."""
-    parts = []
-    for shard in range(engine.shards):
-        part = engine.run(queues.get_namespace_stats(shard, skip_unreadable=True))
-        parts.append(part)
-    return queues.merge_stats(parts)
+    calls = [
+        queues.get_namespace_stats(shard, skip_unreadable=True) for shard in range(engine.shards)
+    ]
+    return queues.merge_stats([engine.run(call) for call in calls])

@@ -82,7 +82,7 @@ class SchedulesAPI(APIBase):
 
     def get(self, name: str) -> ScheduleView:
         """Returns a schedule and its last runs. Raises ScheduleNotFound, UnrecognizedData."""
-        return schedules.get(self._engine, name)
+        return get(self._engine, name)
 
     def pause(self, name: str) -> ScheduleView:
         """Enqueues nothing until the schedule is resumed. Raises ScheduleNotFound."""
@@ -113,14 +113,6 @@ class SchedulesAPI(APIBase):
 
         Raises ScheduleNotFound, QueueFull, ReadOnly.
         """
-        enqueued = self._trigger(name)
-        return TaskHandle(self._tasks, enqueued)
-
-    def _trigger(self, name: str) -> EnqueueResult:
-        """Enqueues the task of a schedule now, also of a paused one.
-
-        Raises ScheduleNotFound, QueueFull, ReadOnly.
-        """
         shard = shard_of_schedule(check_name("schedule", name), self._shards)
         while True:
             _, view = read_existing(self._engine, name)
@@ -134,7 +126,7 @@ class SchedulesAPI(APIBase):
                     raise full_error(full, request.template.spec.queue) from error
                 continue
             if done.outcome == "fired":
-                return EnqueueResult(done.detail)
+                return TaskHandle(self._tasks, EnqueueResult(done.detail))
 
     def delete(self, name: str) -> None:
         """Deletes a schedule. Tasks that it has enqueued stay. Raises ScheduleNotFound."""

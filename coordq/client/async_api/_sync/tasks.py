@@ -37,7 +37,6 @@ from coordq.ids import new_id, shard_of
 from coordq.number_validation import whole
 from coordq.work import approvals_and_signals as waits
 from coordq.work import claim, dead_letters, enqueue, queries
-from coordq.work import enqueue as enqueue_calls
 from coordq.work.cancel import Cancellation, cancel_first_page
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
@@ -200,7 +199,7 @@ class TasksAPI(APIBase):
         """
         if self._shards > 1 or request.template.on_full != "reject":
             return wait_for_room(self._engine, request)
-        return self._engine.run(enqueue_calls.enqueue(request, on_full="reject"))
+        return self._engine.run(enqueue.enqueue(request, on_full="reject"))
 
     def enqueue_many(
         self, items: Iterable[Item], /, **options: Any
@@ -238,7 +237,7 @@ class TasksAPI(APIBase):
         batches: Sequence[tuple[str, list[int]]],
         replies: Sequence[list[EnqueueResult]],
     ) -> list[EnqueueResult]:
-        """Returns the results in the request of the requests. Tasks that found no room wait for it.
+        """Returns the results in the order of the requests. Tasks that found no room wait for it.
 
         Raises QueueFull, DuplicateTask.
         """
@@ -253,7 +252,7 @@ class TasksAPI(APIBase):
                 if not result.created:
                     if result.no_room:
                         done = wait_for_room(self._engine, requests[at])
-                    enqueue_calls.check_duplicate(requests[at], done)
+                    enqueue.check_duplicate(requests[at], done)
                 results[at] = done
         return [results[at] for at in range(len(requests))]
 
@@ -307,7 +306,7 @@ class TasksAPI(APIBase):
 
     def get(self, task_id: str) -> Task:
         """Returns a task as it is now. Raises TaskNotFound, UnrecognizedData."""
-        return (self._engine.run(queries.get_task(task_id))).task
+        return (self._engine.run(get_task(task_id))).task
 
     def why(self, task_id: str) -> str:
         """Explains in a sentence why a task, a flow or an RQ job is not running.
@@ -402,7 +401,7 @@ class TasksAPI(APIBase):
                 id=task_id,
                 state=answer,
             )
-        return (self._engine.run(queries.get_task(task_id))).task
+        return (self._engine.run(get_task(task_id))).task
 
     @overload
     def claim(self, task_id: str, *, expected_version: int | None = None, me: str) -> Claim: ...

@@ -19,6 +19,7 @@ from coordq.client.memory.at_work import (
     track_records,
 )
 from coordq.client.memory.at_work.assignment import Assignment
+from coordq.client.memory.at_work.plan_entry import read_plan_entry
 from coordq.client.memory.at_work.run_outcomes import AgentResolver
 from coordq.client.memory.at_work.task_entries import (
     describe,
@@ -40,7 +41,6 @@ from coordq.ids import shard_of
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.progress import parse_progress
-from coordq.runtime.supervisor.plan_snapshotter import _load_plan
 from coordq.state.memory import calls, validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry
 from coordq.state.memory.rule import TASK_EVENT_TAG, MemoryRule, make_rule
@@ -172,7 +172,7 @@ class AsyncMemoryAtWork(AsyncAPIBase):
 
     async def snapshot_plan(self, plan: str) -> AddedEntry:
         """Takes a snapshot of a plan now; see `plan_snapshots`. Raises PlanNotFound."""
-        make_entry = await _load_plan(self._engine, plan)
+        make_entry = await read_plan_entry(self._engine, plan)
         return await self._engine.run(calls.add(await run_in_thread(make_entry)))
 
     async def add_solution(

@@ -26,7 +26,7 @@ def find_rq_job(client: Client, given: str, error: TaskNotFound) -> RQJob:
 def find_task_of_job(client: Client, given: str, error: TaskNotFound, *, cancel: bool) -> str:
     """The task to cancel, or else to retry, for an id that no task has. Raises also Conflict."""
     choose = explain.task_to_cancel if cancel else explain.task_to_retry
-    return choose(find_rq_job(client, given, error))
+    return choose(client.engine, find_rq_job(client, given, error))
 
 
 def show_job(cli: GlobalOptions, job: RQJob) -> None:

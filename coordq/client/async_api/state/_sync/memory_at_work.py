@@ -10,6 +10,8 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
 
+from coordq.client.memory.at_work._sync.plan_entry import read_plan_entry
+
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.memory.at_work import plan_snapshots, recorder_settings
 from coordq.client.memory.at_work._sync import task_summaries, track_records
@@ -35,7 +37,6 @@ from coordq.ids import shard_of
 from coordq.names import check_name
 from coordq.number_validation import whole
 from coordq.progress import parse_progress
-from coordq.runtime.supervisor.plan_snapshotter import _load_plan
 from coordq.state.memory import calls, validation
 from coordq.state.memory.entry import AddedEntry, MemoryEntry
 from coordq.state.memory.rule import TASK_EVENT_TAG, MemoryRule, make_rule
@@ -167,7 +168,7 @@ class MemoryAtWork(APIBase):
 
     def snapshot_plan(self, plan: str) -> AddedEntry:
         """Takes a snapshot of a plan now; see `plan_snapshots`. Raises PlanNotFound."""
-        make_entry = _load_plan(self._engine, plan)
+        make_entry = read_plan_entry(self._engine, plan)
         return self._engine.run(calls.add(run_in_thread(make_entry)))
 
     def add_solution(
