@@ -22,18 +22,19 @@ from coordq.engine.wire import pack
 from coordq.errors import InvalidOption, NotReplicated
 
 T = TypeVar("T")
+R = TypeVar("R")
 WAIT_S: Final = 1.0
 """How long a replica may take. A healthy one needs milliseconds."""
 WRITE_TTL_MS: Final = 1000
 
 
-def replicated(call: Call[T], confirm: Callable[[T, bool], T]) -> Call[T]:
+def replicated(call: Call[T], confirm: Callable[[T, bool], R]) -> Call[R]:
     """`call`, followed by a wait for one replica.
 
     confirm: makes the result from that of `call` and whether a replica has confirmed.
     """
 
-    def read(reply: Any) -> T:
+    def read(reply: Any) -> R:
         answer, amount = reply
         return confirm(call.read(answer), amount > 0)
 

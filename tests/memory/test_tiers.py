@@ -474,7 +474,9 @@ def test_superseded_rows_do_not_crowd_out_others(tiers: Tiers) -> None:
     assert tiers.found("port") == {"port 443": "warm"}
     tiers.maintain()
 
-    assert tiers.cold.open()[0].get([old.id])[old.id].hidden
+    cold_store, _ = tiers.cold.open()
+    assert cold_store is not None
+    assert cold_store.get([old.id])[old.id].hidden
 
 
 def test_a_real_supervisor_shares_the_file_of_the_embedded_server(tmp_path: Path) -> None:

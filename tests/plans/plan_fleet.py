@@ -36,8 +36,7 @@ class PlanFleet(ExitStack):
         return self.client.plans.list()[0]
 
     def cursor(self) -> PlanCursor:
-        load = operations.load(self._engine, PlanCursor("p", 0))
-        return load.cursor
+        return operations.load(self.engine, PlanCursor("p", 0)).cursor
 
     def keys(self, pattern: str = "plan*") -> list[bytes]:
         return sorted(self.redis.keys(self.root + pattern))

@@ -19,7 +19,7 @@ from coordq.client.pairs.async_completion_waiter import AsyncCompletionWaiter
 from coordq.client.pairs.async_concurrency import per_loop
 from coordq.clock import monotonic
 from coordq.engine.async_engine import AsyncEngine
-from coordq.engine.call import Call, chunks
+from coordq.engine.call import chunks
 from coordq.engine.replication import replicated
 from coordq.errors import (
     CoordqError,
@@ -125,14 +125,7 @@ class AsyncFlowsAPI(AsyncAPIBase):
         if durability == "primary":
             await self._engine.run(launch)
             return AsyncFlowHandle(self, plan.id)
-
-        def read(reply: Any) -> bool:
-            launch.read(reply)
-            return True
-
-        start = Call(launch.script, launch.shard, launch.args, read)
-        confirmed = await self._engine.run(replicated(start, lambda _, replica: replica))
-        if not confirmed:
+        if not await self._engine.run(replicated(launch, lambda _, confirmed: confirmed)):
             raise NotReplicated(
                 f"No replica confirmed flow {plan.name!r} ({plan.id}) in time. It is on the "
                 "primary and runs, unless that is lost before a replica has caught up.",

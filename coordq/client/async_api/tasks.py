@@ -238,9 +238,9 @@ class AsyncTasksAPI(AsyncAPIBase):
     async def _collect_results(
         self,
         requests: Sequence[TaskRequest],
-        batches: Sequence[tuple[str, list[int]]],
-        replies: Sequence[list[EnqueueResult]],
-    ) -> list[EnqueueResult]:
+        batches: Sequence[tuple[str, builtins.list[int]]],
+        replies: Sequence[builtins.list[EnqueueResult]],
+    ) -> builtins.list[EnqueueResult]:
         """Returns the results in the order of the requests. Tasks that found no room wait for it.
 
         Raises QueueFull, DuplicateTask.

@@ -134,8 +134,9 @@ class ColdTier:
         """
         try:
             store, _ = await self.open()
-            version = store and await self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
-            if store is not None and version:
+            if store is not None and (
+                version := await self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
+            ):
                 together = await self._tombstones(version, version)
                 await self.blocking(store.forget, {one.id: one.version for one in together})
             await self.purge()

@@ -44,7 +44,7 @@ async def _whole(engine: AsyncEngine, view: FlowView) -> FlowView:
         (task,) = await engine.run(notify_on_completion([step.id]))
     except TaskNotFound:  # it has expired since
         return whole
-    return replace(whole, result=task.result)
+    return whole if task is None else replace(whole, result=task.result)
 
 
 async def delete_flow(engine: AsyncEngine, flow_id: str) -> None:

@@ -92,11 +92,10 @@ async def _pause(engine: AsyncEngine, request: TaskRequest, seconds: float) -> A
 
 async def read_backlog(engine: AsyncEngine, queue: str) -> Backlog:
     """Read the backlog of all shards together."""
-    parts = []
-    for shard in range(engine.shards):
-        part = await engine.run(backlog_share(shard, "read", queue))
-        parts.append(part)
-    return _total(parts)
+    parts = [
+        await engine.run(backlog_share(shard, "read", queue)) for shard in range(engine.shards)
+    ]
+    return _total([part for part in parts if part is not None])
 
 
 async def rebalance(engine: AsyncEngine, requests: Sequence[TaskRequest], version: int) -> bool:

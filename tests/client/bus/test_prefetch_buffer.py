@@ -94,7 +94,7 @@ def test_a_busy_consumer_gives_its_buffer_back(
         client.bus.publish_many([("t.x", n) for n in range(30)])
         async with connect_async(url) as other, other.bus.subscribe(group="g") as messages:
             if kind == "sync":
-                sync._run(sync._buffer.fetch(30, {}))
+                sync._buffer.fetch(30, {})
             else:
                 await messages._fetch(30)
 

@@ -17,7 +17,7 @@ from coordq.client.operations.flows import flow_failed, render, to_plan
 from coordq.client.pairs.sync_completion_waiter import CompletionWaiter
 from coordq.client.pairs.sync_concurrency import per_loop
 from coordq.clock import monotonic
-from coordq.engine.call import Call, chunks
+from coordq.engine.call import chunks
 from coordq.engine.replication import replicated
 from coordq.engine.sync_engine import Engine
 from coordq.errors import (
@@ -124,14 +124,7 @@ class FlowsAPI(APIBase):
         if durability == "primary":
             self._engine.run(launch)
             return FlowHandle(self, plan.id)
-
-        def read(reply: Any) -> bool:
-            launch.read(reply)
-            return True
-
-        start = Call(launch.script, launch.shard, launch.args, read)
-        confirmed = self._engine.run(replicated(start, lambda _, replica: replica))
-        if not confirmed:
+        if not self._engine.run(replicated(launch, lambda _, confirmed: confirmed)):
             raise NotReplicated(
                 f"No replica confirmed flow {plan.name!r} ({plan.id}) in time. It is on the "
                 "primary and runs, unless that is lost before a replica has caught up.",

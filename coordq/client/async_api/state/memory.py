@@ -192,16 +192,13 @@ class AsyncMemoryAPI(AsyncMemoryAtWork):
     async def _forget_confirmed(self, entry_id: str, call: Call[T]) -> T:
         """Runs a call that forgets; where Redis has a replica, waits for it. Raises NotReplicated.
 
-        needs_replica: behind Sentinel, where a master without one may have been replaced by it.
+        Behind Sentinel a replica is required: a master without one may have been replaced by it.
         """
-        result: T
+        needs_replica = self._engine.address.kind == "sentinel"
         try:
-            result, confirmed = await self._engine.run(replicated(call, lambda *both: both))
+            result, confirmed = await self._engine.run(replicated(call, lambda one, ok: (one, ok)))
         except NotReplicated:
-            result, confirmed = (
-                await self._engine.run(call),
-                self._engine.address.kind != "sentinel",
-            )
+            result, confirmed = await self._engine.run(call), not needs_replica
         except (InvalidOption, RedisFull, RedisAccessDenied):  # it cannot wait
             result, confirmed = await self._engine.run(call), True
         if not confirmed:

@@ -247,8 +247,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
                 found[key] = with_task(expected, run, durations_ms, now_ms)
                 continue
             with suppress(FlowNotFound, UnrecognizedData):
-                flow = await read_flow_progress(
-                    self._engine, flow_lookup.get_flow_view(self._engine, run.id, steps=True)
-                )
+                view = await flow_lookup.get_flow_view(self._engine, run.id, steps=True)
+                flow = await read_flow_progress(self._engine, view)
                 found[key] = with_flow(expected, flow.forecast)
         return found

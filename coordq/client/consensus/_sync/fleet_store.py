@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from coordq.consensus.register import WRITE_ID_BYTES, Register, RegisterWrite
 from coordq.consensus.store import VALUE_BYTES_MAX, ConsensusStoreProtocol, WriteResult
 from coordq.engine import keys
-from coordq.engine.call import PAGE, chunks
+from coordq.engine.call import PAGE, Call, chunks
 from coordq.engine.redis_errors import wrong_store
 from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, CoordqError, NoMajority, OutcomeUnknown, Refused, StaleEpoch
@@ -201,7 +201,8 @@ class FleetStore:
 
 def _topology_in_redis(engine: Engine) -> StoredTopology:
     """Reads the topology as text, so that an unreadable one can still be replaced."""
-    version, at_ms, *texts = engine.run(replace(get_topology(), read=lambda reply: reply))
+    raw: Call[Any] = replace(get_topology(), read=lambda reply: reply)
+    version, at_ms, *texts = engine.run(raw)
     who, why, text = (one.decode(errors="replace") for one in texts)
     return StoredTopology(version, count_or_zero(at_ms), text, who, why, "as in the store")
 

@@ -127,8 +127,9 @@ class ColdTier:
         """
         try:
             store, _ = self.open()
-            version = store and self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
-            if store is not None and version:
+            if store is not None and (
+                version := self.command("ZSCORE", memory_keys.memory_forgotten, entry_id)
+            ):
                 together = self._tombstones(version, version)
                 self.blocking(store.forget, {one.id: one.version for one in together})
             self.purge()

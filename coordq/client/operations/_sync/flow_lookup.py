@@ -43,7 +43,7 @@ def _whole(engine: Engine, view: FlowView) -> FlowView:
         (task,) = engine.run(notify_on_completion([step.id]))
     except TaskNotFound:  # it has expired since
         return whole
-    return replace(whole, result=task.result)
+    return whole if task is None else replace(whole, result=task.result)
 
 
 def delete_flow(engine: Engine, flow_id: str) -> None:

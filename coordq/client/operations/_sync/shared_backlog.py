@@ -91,11 +91,8 @@ def _pause(engine: Engine, request: TaskRequest, seconds: float) -> Any:
 
 def read_backlog(engine: Engine, queue: str) -> Backlog:
     """Read the backlog of all shards together."""
-    parts = []
-    for shard in range(engine.shards):
-        part = engine.run(backlog_share(shard, "read", queue))
-        parts.append(part)
-    return _total(parts)
+    parts = [engine.run(backlog_share(shard, "read", queue)) for shard in range(engine.shards)]
+    return _total([part for part in parts if part is not None])
 
 
 def rebalance(engine: Engine, requests: Sequence[TaskRequest], version: int) -> bool:

@@ -10,11 +10,10 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
 
-from coordq.client.memory.at_work._sync.plan_entry import read_plan_entry
-
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.memory.at_work import plan_snapshots, recorder_settings
 from coordq.client.memory.at_work._sync import task_summaries, track_records
+from coordq.client.memory.at_work._sync.plan_entry import read_plan_entry
 from coordq.client.memory.at_work.assignment import Assignment
 from coordq.client.memory.at_work.run_outcomes import AgentResolver
 from coordq.client.memory.at_work.task_entries import (

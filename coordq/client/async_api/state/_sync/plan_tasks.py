@@ -244,8 +244,7 @@ class PlanTasks(PlanView, APIBase):
                 found[key] = with_task(expected, run, durations_ms, now_ms)
                 continue
             with suppress(FlowNotFound, UnrecognizedData):
-                flow = read_flow_progress(
-                    self._engine, flow_lookup.get_flow_view(self._engine, run.id, steps=True)
-                )
+                view = flow_lookup.get_flow_view(self._engine, run.id, steps=True)
+                flow = read_flow_progress(self._engine, view)
                 found[key] = with_flow(expected, flow.forecast)
         return found
