@@ -85,9 +85,9 @@ class AsyncDeadLettersAPI(AsyncAPIBase):
         done = 0
         kept: dict[str, str] = {}
         for group in by_shard(chosen):
-            page = await self._engine.run(dead_letters.delete_tasks(group))
-            done += page[0]
-            kept |= page[1]
+            deleted, needed = await self._engine.run(dead_letters.delete_tasks(group))
+            done += deleted
+            kept |= needed
         if on_kept:
             for task_id, holder in kept.items():
                 on_kept(task_id, holder)

@@ -54,7 +54,6 @@ class AsyncLimitsAPI(AsyncAPIBase):
 
     async def get(self, name: str, /) -> LimitView:
         """Returns a limit, or one key of it, as it is now. Raises LimitNotFound."""
-        view: LimitView
         (view,) = await list_limits(self._engine, encode_limit_name(name))
         if view.limit is None and view.paused_ms == 0 and not view.waiting:
             raise await self._unknown(name)

@@ -1,7 +1,6 @@
-"""What the holder of a claim does with it: renew it, report progress, and store an outcome.
+"""A claim of an agent outside workers as a value, and the checks of its arguments and results.
 
-Outcomes go through the same script as those of workers. All that a step needs is in the claim's
-token and in Redis, so each step may run in another process.
+All that a step needs is in the claim's token and in Redis, so each may run in another process.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Operations of several steps, written once for both clients."""
+"""What several APIs, the workers and the supervisor share."""

@@ -1,4 +1,4 @@
-"""Operations on the registry of agents, shared by both clients."""
+"""Checks the arguments of queries to the registry of agents."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Operations on circuit breakers, shared by both clients."""
+"""The options of guards and retries, and what a client remembers about its circuit breakers."""
 
 from __future__ import annotations
 
@@ -91,6 +91,3 @@ def pause_s(delay: float, attempt: int) -> float:
     It doubles each time, and is randomized to spread callers.
     """
     return min(DELAY_MAX_S, delay * 2.0**attempt) * random.uniform(0.5, 1.0)
-
-
-# -- look and change -------------------------------------------------------------------------------

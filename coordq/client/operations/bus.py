@@ -1,4 +1,4 @@
-"""Operations on the bus of more than one step, shared by both clients."""
+"""Publishes messages, and manages consumer groups, for the bus, sessions and subscriptions."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -58,7 +58,6 @@ async def groups(
     for shard in range(1 if first_shard_only else engine.shards):
         cursor = "0"
         while True:
-            page: list[GroupView]
             cursor, page = await engine.run(queries.get_groups(shard, name, cursor=cursor))
             found += page
             if cursor == "0":

@@ -1,4 +1,4 @@
-"""Enqueues tasks that wait for others, without their results."""
+"""Builds the calls that enqueue tasks that wait for others, without their results."""
 
 from __future__ import annotations
 

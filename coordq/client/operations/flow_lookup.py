@@ -1,4 +1,4 @@
-"""Reads flows, for both clients and for explanations of tasks."""
+"""Reads or deletes one flow."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

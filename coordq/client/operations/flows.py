@@ -1,4 +1,4 @@
-"""Operations on flows, shared by both clients."""
+"""Plans and draws flows, and describes how they ended."""
 
 from __future__ import annotations
 
@@ -66,6 +66,3 @@ def render(drawn: Graph, form: str) -> str:
     from coordq.work.flow.render.text import text
 
     return text(drawn)
-
-
-# -- change ------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Publishing messages, shared by both clients."""
+"""Builds the messages to publish, groups them into calls, and reads the results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Operations on schedules, shared by both clients."""
+"""Reads, adds and deletes schedules, for clients and for workers that declare some."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

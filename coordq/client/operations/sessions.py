@@ -1,4 +1,4 @@
-"""Operations on sessions of more than one step, shared by both clients."""
+"""Who speaks in a session, and the checks of its rules and participants."""
 
 from __future__ import annotations
 

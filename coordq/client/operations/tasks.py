@@ -1,4 +1,4 @@
-"""Operations on tasks of more than one step, shared by both clients."""
+"""Enqueues a task, waiting for room if need be, and lists tasks."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -94,6 +94,3 @@ async def list_tasks(
                 if page.scanned == 0:
                     break
     return found[:limit]
-
-
-# -- change ------------------------------------------------------------------------------------

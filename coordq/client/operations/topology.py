@@ -1,4 +1,4 @@
-"""Operations on the topology of agents, shared by both clients."""
+"""A process's copy of the topology of agents."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 

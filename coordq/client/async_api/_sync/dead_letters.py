@@ -78,9 +78,9 @@ class DeadLettersAPI(APIBase):
         done = 0
         kept: dict[str, str] = {}
         for group in by_shard(chosen):
-            page = self._engine.run(dead_letters.delete_tasks(group))
-            done += page[0]
-            kept |= page[1]
+            deleted, needed = self._engine.run(dead_letters.delete_tasks(group))
+            done += deleted
+            kept |= needed
         if on_kept:
             for task_id, holder in kept.items():
                 on_kept(task_id, holder)

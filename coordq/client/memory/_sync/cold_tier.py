@@ -36,7 +36,8 @@ _log = logging.getLogger("coordq")
 class ColdTier:
     """Operations on the cold tier. They raise STORE_ERRORS.
 
-    run_in_thread: runs each call to the store, so that no event loop waits for it.
+    Each call to the store runs in a thread, so that no event loop waits for it.
+
     epoch: that of the leader; "" for a client.
     """
 

@@ -1,5 +1,5 @@
 # Generated from ../bus.py by scripts/generate_sync_client.py: do not edit.
-"""Operations on the bus of more than one step, shared by both clients."""
+"""Publishes messages, and manages consumer groups, for the bus, sessions and subscriptions."""
 
 from __future__ import annotations
 
@@ -55,7 +55,6 @@ def groups(engine: Engine, name: str = "", *, first_shard_only: bool = False) ->
     for shard in range(1 if first_shard_only else engine.shards):
         cursor = "0"
         while True:
-            page: list[GroupView]
             cursor, page = engine.run(queries.get_groups(shard, name, cursor=cursor))
             found += page
             if cursor == "0":

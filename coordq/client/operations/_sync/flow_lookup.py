@@ -1,5 +1,5 @@
 # Generated from ../flow_lookup.py by scripts/generate_sync_client.py: do not edit.
-"""Reads flows, for both clients and for explanations of tasks."""
+"""Reads or deletes one flow."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # Generated from ../schedules.py by scripts/generate_sync_client.py: do not edit.
-"""Operations on schedules, shared by both clients."""
+"""Reads, adds and deletes schedules, for clients and for workers that declare some."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 # Generated from ../tasks.py by scripts/generate_sync_client.py: do not edit.
-"""Operations on tasks of more than one step, shared by both clients."""
+"""Enqueues a task, waiting for room if need be, and lists tasks."""
 
 from __future__ import annotations
 
@@ -93,6 +93,3 @@ def list_tasks(
                 if page.scanned == 0:
                     break
     return found[:limit]
-
-
-# -- change ------------------------------------------------------------------------------------

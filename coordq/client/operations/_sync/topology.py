@@ -1,5 +1,5 @@
 # Generated from ../topology.py by scripts/generate_sync_client.py: do not edit.
-"""Operations on the topology of agents, shared by both clients."""
+"""A process's copy of the topology of agents."""
 
 from __future__ import annotations
 

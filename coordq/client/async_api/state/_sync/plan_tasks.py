@@ -113,7 +113,7 @@ class PlanTasks(PlanView, APIBase):
     def _start_item(
         self, item: Mapping[str, Any], flow: object, given: Mapping[str, Any], replaces: str
     ) -> EnqueueResult:
-        """Returns the operation that starts an item, given as `to_dict()`. Raises InvalidInput."""
+        """Starts an item, given as `to_dict()`. Raises InvalidInput."""
         name = item["id"]
         if flow is None and (item["task"] is None) == (item["flow"] is None):
             has = "neither a task nor a flow" if item["task"] is None else "both a task and a flow"
