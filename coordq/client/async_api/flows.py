@@ -13,7 +13,8 @@ from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.progress_poller import AsyncProgressPoller
 from coordq.client.operations import flows
-from coordq.client.operations.flow_lookup import delete_flow, get_flow_view
+from coordq.client.operations.flow_deletion import delete_flow
+from coordq.client.operations.flow_lookup import get_flow_view
 from coordq.client.operations.flows import flow_failed, render, to_plan
 from coordq.client.pairs.async_completion_waiter import AsyncCompletionWaiter
 from coordq.client.pairs.async_concurrency import per_loop

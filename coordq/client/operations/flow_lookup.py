@@ -1,4 +1,4 @@
-"""Reads or deletes one flow."""
+"""Reads one flow, with or without its steps."""
 
 # This module has a sync twin: run scripts/generate_sync_client.py after a change.
 
@@ -8,7 +8,6 @@ from dataclasses import replace
 
 from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import TaskNotFound
-from coordq.work.flow import store
 from coordq.work.flow.status import queries
 from coordq.work.flow.status.cause import describe_cause
 from coordq.work.flow.status.queries import check_id
@@ -45,12 +44,3 @@ async def _whole(engine: AsyncEngine, view: FlowView) -> FlowView:
     except TaskNotFound:  # it has expired since
         return whole
     return whole if task is None else replace(whole, result=task.result)
-
-
-async def delete_flow(engine: AsyncEngine, flow_id: str) -> None:
-    """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
-    await get_flow_view(engine, flow_id, steps=False)
-    more = True
-    while more:
-        done = await engine.run(store.delete(flow_id))
-        more = done.more

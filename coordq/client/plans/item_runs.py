@@ -12,7 +12,7 @@ from typing import Any, Final
 from coordq import clock
 from coordq.client.memory.at_work.run_outcomes import AgentResolver
 from coordq.client.operations import tasks
-from coordq.client.operations.flow_lookup import delete_flow
+from coordq.client.operations.flow_deletion import delete_flow
 from coordq.engine import keys, plan_keys
 from coordq.engine.async_engine import AsyncEngine
 from coordq.engine.call import PAGE, Call, chunks

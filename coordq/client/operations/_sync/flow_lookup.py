@@ -1,5 +1,5 @@
 # Generated from ../flow_lookup.py by scripts/generate_sync_client.py: do not edit.
-"""Reads or deletes one flow."""
+"""Reads one flow, with or without its steps."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from coordq.engine.sync_engine import Engine
 from coordq.errors import TaskNotFound
-from coordq.work.flow import store
 from coordq.work.flow.status import queries
 from coordq.work.flow.status.cause import describe_cause
 from coordq.work.flow.status.queries import check_id
@@ -44,12 +43,3 @@ def _whole(engine: Engine, view: FlowView) -> FlowView:
     except TaskNotFound:  # it has expired since
         return whole
     return whole if task is None else replace(whole, result=task.result)
-
-
-def delete_flow(engine: Engine, flow_id: str) -> None:
-    """Deletes a flow that has ended. Raises FlowNotFound, Conflict."""
-    get_flow_view(engine, flow_id, steps=False)
-    more = True
-    while more:
-        done = engine.run(store.delete(flow_id))
-        more = done.more
