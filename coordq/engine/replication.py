@@ -13,7 +13,6 @@ does not have it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from coordq.engine import keys
@@ -38,7 +37,7 @@ def replicated(call: Call[T], confirm: Callable[[T, bool], R]) -> Call[R]:
         answer, amount = reply
         return confirm(call.read(answer), amount > 0)
 
-    return replace(call, read=read, replicas=1)
+    return Call(call.script, call.shard, call.args, read, replicas=1)
 
 
 def wait(namespace: str, call: Call[Any]) -> tuple[bytes, bytes]:
