@@ -395,7 +395,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         "judge-not-found": (
             "No such judge, or no list of judges. `coordq judges list` shows the judges."
         ),
-        "limit-not-found": "No limit has this name. `coordq limit list` shows them.",
+        "limit-not-found": "No limit has this name. `coordq queue limit list` shows them.",
         "log-trimmed": (
             "The entries were trimmed from the log. Start from a snapshot. Facts: trimmed_index."
         ),
@@ -418,7 +418,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
         "tenant-not-found": "No tenant has this name: it has no task and no weight yet.",
         "topology-not-found": "No topology is set, or this version is no longer stored. Set one.",
-        "worker-not-found": "No running worker has this name. `coordq workers list` shows them.",
+        "worker-not-found": "No running worker has this name. `coordq fleet workers list` shows them.",
     },
     RedisUnreachable: {
         "embedded-server-failed": (

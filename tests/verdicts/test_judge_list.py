@@ -16,8 +16,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 import coordq
+from coordq.client.async_api.coordination._sync.judges import JudgesAPI
 from coordq.client.judge_files import read_judge_list, read_key, write_judge_list
-from coordq.client.sync_api.coordination.judges import JudgesAPI
 from coordq.consensus.byzantine.messages import Phase
 from coordq.interfaces.cli.root import cli
 from tests.consensus.stores import start_cluster

@@ -6,8 +6,8 @@ import asyncio
 from importlib.util import find_spec
 from typing import ClassVar, Final
 
+from coordq.client.memory.at_work.plan_entry import read_plan_entry
 from coordq.client.memory.at_work.recorder_settings import get_settings
-from coordq.client.operations.run_operation import run_operation_async
 from coordq.errors import is_error
 from coordq.runtime.supervisor.leader_service import LeaderService
 from coordq.runtime.supervisor.term import LeadershipTerm
@@ -34,19 +34,17 @@ class PlanSnapshotter(LeaderService):
         if since_ms > settings.now_ms:
             since_ms = 0
         if settings.now_ms - since_ms >= EVERY_MS:
-            plans = await run_operation_async(term.engine, list_plans(term.shards))
+            plans = await list_plans(term.engine)
             if changed := [plan.name for plan in plans if plan.updated_ms >= since_ms]:
                 await self._take(term, changed, cursor, settings.now_ms)
         return CHECK_S
 
     async def _take(self, term: LeadershipTerm, plans: list[str], cursor: bytes, ms: int) -> None:
-        from coordq.client.memory.at_work.event_recorder import record
-        from coordq.client.memory.at_work.plan_snapshots import load
+        from coordq.client.memory.at_work.recorder_settings import record
 
         for name in plans:
             try:
-                loading = load(term.engine.namespace, term.shards, name)
-                entry = await asyncio.to_thread(await run_operation_async(term.engine, loading))
+                entry = await asyncio.to_thread(await read_plan_entry(term.engine, name))
             except READ_ERRORS as error:  # NotFound is one of them
                 if not is_error(error, "plan-not-found"):
                     log_unreadable("plan", name, error)

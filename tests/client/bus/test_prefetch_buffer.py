@@ -7,9 +7,10 @@ import math
 
 import pytest
 
+from coordq.client import prefetch_buffer
+from coordq.client._sync.prefetch_buffer import PrefetchBuffer
 from coordq.client.async_client import connect_async
 from coordq.client.client import Client, connect
-from coordq.client.prefetch_buffer import PrefetchBuffer
 from coordq.errors import RedisUnreachable
 from tests.proxy import LossyProxy
 
@@ -17,7 +18,8 @@ from tests.proxy import LossyProxy
 @pytest.fixture
 def _stale(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes prefetched messages stale, so that `receive` checks them with Redis first."""
-    monkeypatch.setattr(PrefetchBuffer, "stale_since", lambda _: math.inf)
+    for kind in (PrefetchBuffer, prefetch_buffer.PrefetchBuffer):
+        monkeypatch.setattr(kind, "stale_since", lambda _: math.inf)
 
 
 @pytest.mark.usefixtures("_stale")
@@ -90,7 +92,7 @@ def test_a_busy_consumer_gives_its_buffer_back(
         client.bus.publish_many([("t.x", n) for n in range(30)])
         async with connect_async(url) as other, other.bus.subscribe(group="g") as messages:
             if kind == "sync":
-                sync._run(sync._buffer.fetch(30, {}))
+                sync._buffer.fetch(30, {})
             else:
                 await messages._fetch(30)
 

@@ -140,7 +140,7 @@ def _start_members(program: str, directory: Path, ports: list[int], running: Exi
 
 def _wait_until_ready(url: str, members: Members) -> None:
     """Returns when a majority of the members answers. Raises VoterFailed."""
-    from coordq.client.sync_api.coordination.consensus import connect_consensus
+    from coordq.client.async_api.coordination._sync.consensus import connect_consensus
 
     deadline = clock.monotonic() + START_TIMEOUT_S
     with connect_consensus(url) as store:

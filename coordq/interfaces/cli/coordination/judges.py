@@ -22,7 +22,7 @@ from coordq.interfaces.cli.shared_options import log_options
 from coordq.interfaces.views.table import Column, Row, print_table, print_text
 
 if TYPE_CHECKING:
-    from coordq.client.sync_api.coordination.judges import JudgesAPI
+    from coordq.client.async_api.coordination._sync.judges import JudgesAPI
     from coordq.consensus.byzantine.certificate import Certificate
     from coordq.consensus.byzantine.judge_list import JudgeInfo, JudgeList
 
@@ -68,8 +68,8 @@ for _command in (verdict_command, records_command, evidence_command):
 
 
 def _judges(cli: GlobalOptions) -> JudgesAPI:
-    from coordq.client.sync_api.coordination.consensus import ConsensusAPI
-    from coordq.client.sync_api.coordination.judges import JudgesAPI
+    from coordq.client.async_api.coordination._sync.consensus import ConsensusAPI
+    from coordq.client.async_api.coordination._sync.judges import JudgesAPI
     from coordq.engine.redis_url import parse
 
     redis = parse(cli.url, namespace=cli.namespace)

@@ -17,7 +17,7 @@ from coordq.interfaces.views.table import print_json, print_table, print_text
 from coordq.suggestions import did_you_mean
 
 if TYPE_CHECKING:
-    from coordq.client.sync_api.state.plan import Plan
+    from coordq.client.async_api.state._sync.plan import Plan
 
 _EXAMPLES: Final = """\b
 Examples:
