@@ -418,7 +418,7 @@ CODES: Final[dict[type[CoordqError], dict[str, str]]] = {
         ),
         "tenant-not-found": "No tenant has this name: it has no task and no weight yet.",
         "topology-not-found": "No topology is set, or this version is no longer stored. Set one.",
-        "worker-not-found": "No running worker has this name. `coordq fleet workers list` shows them.",
+        "worker-not-found": "No running worker has this name. See `coordq fleet workers list`.",
     },
     RedisUnreachable: {
         "embedded-server-failed": (

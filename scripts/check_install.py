@@ -60,7 +60,7 @@ dev = subprocess.Popen(["coordq", "judges", "dev", "one.py"], stderr=subprocess.
 try:
     assert any("is ready" in line for line in dev.stderr)
     with coordq.connect() as client, InProcessWorker(client, coordq.Agent("collector")):
-        assert client.tasks.run("one", quorum=coordq.Quorum(), wait_timeout=60).value == 1
+        assert client.verdicts.enqueue("one", quorum=coordq.Quorum()).result(60).value == 1
 finally:
     dev.terminate()
     dev.communicate()

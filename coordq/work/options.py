@@ -14,10 +14,8 @@ from coordq.ids import is_id
 from coordq.names import check_name
 from coordq.number_validation import is_number, is_whole
 from coordq.suggestions import did_you_mean
-from coordq.work.flow.builtin_names import RESERVED, VERDICT
 from coordq.work.limits.limit import UNIQUE_KEY_LIMIT, check_limits, encode_limit_name
 from coordq.work.spec import PRIORITIES, RESULT_TTL_S, TaskSpec, write_spec
-from coordq.work.verdicts.quorum import Quorum, write_header
 
 if TYPE_CHECKING:
     from coordq.work.handlers.backoff import Backoff
@@ -104,14 +102,8 @@ class TaskOptions:
     """Units that it takes from budgets, until ctx.spend reports the real number."""
     tenant: str | None = None
     """On whose behalf it runs: tenants share a queue by weight."""
-    quorum: Quorum | None = None
-    """Judges decide it, and its result is a Verdict. It is stored as a task `coordq.verdict`, which
-    any worker takes to collect their signatures. Files give the Quorum as a mapping."""
 
     def __post_init__(self) -> None:
-        quorum: object = self.quorum
-        if not isinstance(quorum, Quorum | None):
-            object.__setattr__(self, "quorum", Quorum.from_json(quorum))
         _check(self)
 
     def merge(self, **changes: Any) -> TaskOptions:
@@ -123,26 +115,27 @@ class TaskOptions:
 
 
 NAMES: Final = tuple(field.name for field in fields(TaskOptions))
-INSTEAD_OF_CELERY: Final = {
+INSTEAD_OF: Final = {
     "acks_late": "a task is always acknowledged after it has run",
     "autoretry_for": "exceptions are retried by default; raise Reject to fail at once",
     "bind": "give the handler a first parameter `ctx: Context`",
     "countdown": "use 'delay'",
     "eta": "use 'at'",
     "max_retries": "use 'max_attempts', which counts the first attempt, too",
+    "quorum": "use client.verdicts.enqueue, or the name and options from Quorum.as_task",
     "rate_limit": "add a limit with client.limits.set, and name it in 'limits'",
     "soft_time_limit": "use 'timeout'",
     "time_limit": "use 'timeout'",
 }
-"""Advice for options of Celery, for which the most similar name is often the wrong one."""
+"""Advice for options, mostly of Celery, for which the most similar name is the wrong one."""
 
 
 def _refuse_unknown(given: Mapping[str, Any]) -> None:
     for name in given:
         if name not in NAMES:
             hint = did_you_mean(name, NAMES) or f"; use one of {', '.join(NAMES)}."
-            if name in INSTEAD_OF_CELERY:
-                hint = f": {INSTEAD_OF_CELERY[name]}."
+            if name in INSTEAD_OF:
+                hint = f": {INSTEAD_OF[name]}."
             raise InvalidOption(f"There is no option {name!r}{hint}", option=name)
 
 
@@ -247,12 +240,6 @@ def _check_duplicates(options: TaskOptions) -> None:
 
 
 def _check_routing(options: TaskOptions) -> None:
-    if options.quorum is not None and (options.role or options.capabilities):
-        raise InvalidOption(
-            "role and capabilities choose a worker, but a task with a quorum is run by judges: "
-            "choose them with the quorum's group.",
-            option="quorum",
-        )
     if options.role != "":
         check_name("role", options.role)
     if options.tenant is not None:
@@ -359,10 +346,6 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
     """Make the template for tasks called `name`. Raises InvalidInput (invalid-name)."""
     check_name("task", name)
     unique = unique_digest(name, options.unique) if options.unique is not None else ""
-    headers = dict(options.headers or {})
-    if options.quorum is not None and not name.startswith(RESERVED):
-        name, headers = VERDICT, headers | write_header(name, options.quorum)
-        unique = unique and unique_digest(name, unique)  # a plain task is no duplicate of it
     spec = TaskSpec(
         queue=options.queue,
         name=name,
@@ -378,7 +361,7 @@ def make_template(name: str, options: TaskOptions) -> TaskTemplate:
         backoff=options.backoff,
         unique=unique,
         unique_ms=_ms(_unique_duration(options)),
-        headers=headers,
+        headers=dict(options.headers or {}),
         tenant=options.tenant or "",
         limits=_limit_slots(options, unique),
         cost=float(options.cost),

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import coordq
+from coordq import features
 from coordq.client.async_api._sync.base import APIBase
 from coordq.work.handlers.task_function import AsyncTypedHandle, TypedHandle
 from generate_sync_client import read_sources, sync_modules
@@ -56,10 +57,10 @@ def test_all_parts_of_the_client_are_compared() -> None:
     compared = dict(pairs())
 
     with coordq.connect("fake://") as client:
-        apis = [value for name, value in vars(client).items() if name[0] != "_"]
+        apis = [getattr(client, name) for name in features.CLIENT_ATTRIBUTES]
         nested = [one for api in apis for one in vars(api).values() if isinstance(one, APIBase)]
         assert client.bus.dead_letters in nested
-        assert {type(api) for api in apis + nested} - {type(client.engine)} <= set(compared)
+        assert {type(api) for api in apis + nested} <= set(compared)
     exported = {getattr(coordq, name) for name in coordq.__all__ if name.startswith("Async")}
     assert exported <= set(compared.values())
 

@@ -17,7 +17,7 @@ import click
 import pytest
 
 import coordq
-from coordq import errors
+from coordq import errors, features
 from coordq.engine import agent_keys, bus_keys, keys, plan_keys
 from coordq.engine.memory import memory_keys
 from coordq.engine.verdicts import verdict_keys
@@ -210,7 +210,7 @@ def test_every_method_is_documented(redis_url: str) -> None:
     parts = re.split(r"^(?=`client\.)", text, flags=re.MULTILINE)[1:]
     documented = {part.split("`")[1]: part for part in parts}
     with coordq.connect(redis_url) as client:
-        apis = {name: type(api) for name, api in vars(client).items() if name[0] != "_"}
+        apis = {name: type(getattr(client, name)) for name in features.CLIENT_ATTRIBUTES}
     methods = {
         f"client.{name}.{method}": f"`{method}`" in documented.get(f"client.{name}", "")
         for name, api in apis.items()

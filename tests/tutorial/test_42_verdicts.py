@@ -62,7 +62,9 @@ def judges(shell: Shell) -> Iterator[None]:
 
 def test_equal_answers(client: Client) -> None:
     """Every judge runs the task, and three equal signed answers are the verdict."""
-    verdict = client.tasks.run("count_words", {"text": "one two"}, quorum=Quorum(faults=1))
+    verdict = client.verdicts.enqueue(
+        "count_words", {"text": "one two"}, quorum=Quorum(faults=1)
+    ).result(90)
 
     assert verdict.value == 2
     assert (len(verdict.signers), len(verdict.judges), verdict.dissent) == (3, 4, ())
@@ -72,9 +74,11 @@ def test_equal_answers(client: Client) -> None:
 def test_free_text_is_judged(client: Client) -> None:
     """Where answers are never equal, one judge answers and the others judge that answer."""
     with pytest.raises(TaskFailed, match="cannot agree"):
-        client.tasks.run("review", {"patch": "fix-7"}, quorum=Quorum())
+        client.verdicts.enqueue("review", {"patch": "fix-7"}, quorum=Quorum()).result(90)
 
-    verdict = client.tasks.run("review", {"patch": "fix-7"}, quorum=Quorum(agree="judge"))
+    verdict = client.verdicts.enqueue(
+        "review", {"patch": "fix-7"}, quorum=Quorum(agree="judge")
+    ).result(90)
 
     assert verdict.value.startswith("fix-7 looks fine")
 
@@ -82,7 +86,8 @@ def test_free_text_is_judged(client: Client) -> None:
 def test_a_step_of_a_flow(client: Client) -> None:
     """The result of the step is the verdict as JSON. Verify it before you act on it."""
     flow = Flow("count")
-    flow.task("count_words", {"text": "a b c"}, quorum=Quorum())
+    name, options = Quorum().as_task("count_words")
+    flow.task(name, {"text": "a b c"}, key="count_words", **options)
 
     result = client.flows.run(flow).result(60)["count_words"]
 

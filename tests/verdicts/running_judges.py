@@ -47,7 +47,8 @@ def isolated() -> str:
 
 @agent.task
 async def delegate(ctx: Context) -> dict:
-    return await ctx.wait_for(await ctx.spawn(shout, {"text": "hi"}, quorum=Quorum()))
+    name, options = Quorum().as_task("shout")
+    return await ctx.wait_for(await ctx.spawn(name, {"text": "hi"}, **options))
 
 @agent.task
 async def unjudged() -> str:

@@ -42,7 +42,7 @@ def group(server: Server) -> Iterator[JudgeGroup]:
 def begin_waiting(group: JudgeGroup, folder: Path) -> Any:
     """Enqueues a task, and returns when its four judges wait for the file `go`."""
     args = {"folder": str(folder), "who": group.names}
-    handle = group.client.tasks.enqueue("wait_for", args, quorum=Quorum())
+    handle = group.client.verdicts.enqueue("wait_for", args, quorum=Quorum())
     wait_until(lambda: len(list(folder.glob("started-*"))) == 4)
     return handle
 
@@ -140,7 +140,7 @@ def test_a_judge_that_spoils_its_stream_harms_only_itself(
     server.ask("XADD", group.stream(spoiler), f"{2**64 - 1}-{2**64 - 1}", "m", bytes(5 * 2**20))
 
     for quorum in (Quorum(view_timeout=0.5), Quorum(agree="judge", view_timeout=0.5)):
-        verdict = group.client.tasks.run("shout", {"text": "hi"}, quorum=quorum, wait_timeout=90)
+        verdict = group.client.verdicts.enqueue("shout", {"text": "hi"}, quorum=quorum).result(90)
         assert verdict.value == "HI"
     assert all(judge.alive for judge in group.judges.values())
     wait_until(lambda: group.client.verdicts.records()[spoiler].missed)
@@ -181,7 +181,7 @@ def test_the_list_may_be_in_the_consensus_store(redis_url: str) -> None:
             four.start_worker()
             four.start(*four.names)
 
-            verdict = client.tasks.run("shout", {"text": "hi"}, quorum=Quorum(), wait_timeout=90)
+            verdict = client.verdicts.enqueue("shout", {"text": "hi"}, quorum=Quorum()).result(90)
 
     assert verdict.value == "HI"
 
@@ -197,11 +197,11 @@ def test_verdicts_on_a_cluster(cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(JudgeGroup, "create_users", create_users)
     with new_group(cluster.url) as four:
-        tasks = four.client.tasks
-        handles = tasks.enqueue_many([("shout", {"text": "hi"})] * 8, quorum=Quorum(agree="judge"))
+        verdicts, quorum = four.client.verdicts, Quorum(agree="judge")
+        handles = [verdicts.enqueue("shout", {"text": "hi"}, quorum=quorum) for _ in range(8)]
 
         assert {one.result(60).value for one in handles} == {"HI"}
-        assert tasks.run("isolated", quorum=Quorum(), wait_timeout=60).value == "apart"
+        assert verdicts.enqueue("isolated").result(60).value == "apart"
         wait_until(lambda: four.client.verdicts.records()["j0"].agreed)
 
 

@@ -32,7 +32,7 @@ from coordq.work.verdicts.verdict import is_answer, to_dissent_views
 def test_a_bad_quorum_is_refused(quorum: Any, code: str, words: str) -> None:
     """None of them makes an ordinary task."""
     with pytest.raises(CoordqError) as raised:
-        TaskOptions(quorum=quorum)
+        Quorum.from_json(quorum)
 
     assert raised.value.code == code
     assert words in raised.value.message
@@ -50,7 +50,7 @@ def test_bad_definitions_are_refused() -> None:
     agent.task(name="judged")(review)
     agent.judge("judged")(grade)
     mistakes: list[tuple[Any, str]] = [
-        (lambda: agent.task(quorum=Quorum()), "belongs to a single task"),
+        (lambda: agent.task(quorum=Quorum()), "use client.verdicts.enqueue"),
         (lambda: agent.judge("other"), "has no task 'other'"),
         (lambda: agent.judge(grade), "name it as in"),
         (lambda: agent.judge("grade"), "rename the parameter"),
@@ -62,14 +62,17 @@ def test_bad_definitions_are_refused() -> None:
             mistake()
         assert raised.value.code == "invalid-agent"
     with pytest.raises(CoordqError, match="choose a worker"):
-        TaskOptions(quorum=Quorum(), role="critic")
+        Quorum().as_task("review", role="critic")
 
 
 def test_a_plain_task_is_no_duplicate_of_a_judged_one() -> None:
     """Or its unique key would hand the caller the answer of one worker."""
-    plain, judged = (TaskOptions(unique="k", quorum=one) for one in (None, Quorum()))
+    judged = [Quorum().as_task(name, unique="k") for name in ("job", "other")]
+    tasks = [("job", {"unique": "k"}), *judged]
 
-    assert make_template("job", plain).spec.unique != make_template("job", judged).spec.unique
+    keys = {make_template(name, TaskOptions(**options)).spec.unique for name, options in tasks}
+
+    assert len(keys) == 3
 
 
 def test_a_liar_cannot_make_a_result_that_cannot_be_stored() -> None:

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from benchmarks.coordination import verdicts as benchmark
 from benchmarks.coordination.judge_group import JudgeGroup
-from coordq import Agent, Flow, Quorum, errors, new_id
+from coordq import Flow, Quorum, errors, new_id
 from coordq.client.judge_files import create_key
 from coordq.consensus.byzantine.vote_tally import VoteTally
 from coordq.engine import keys, scripts
@@ -42,7 +42,7 @@ def group(redis_url: str) -> Iterator[JudgeGroup]:
 
 
 def run(group: JudgeGroup, task: str, args: Any, quorum: Quorum = ALL) -> Any:
-    return group.client.tasks.run(task, args, quorum=quorum, wait_timeout=90)
+    return group.client.verdicts.enqueue(task, args, quorum=quorum).result(90)
 
 
 def command(group: JudgeGroup, *words: str | Path, code: int = 0) -> str:
@@ -127,7 +127,7 @@ def test_damaged_keys_stop_no_verdict(group: JudgeGroup) -> None:
 
     records = verdict_keys.judge_records(group.root, "default")
     damage(records, verdict_keys.verdict_decision(group.root, task_id, 1))
-    verdict = client.tasks.run("shout", HI, quorum=ALL, id=task_id, wait_timeout=90)
+    verdict = client.verdicts.enqueue("shout", HI, quorum=ALL, id=task_id).result(90)
     wait_until(lambda: client.engine.execute(0, "TYPE", records) == b"hash")
     damage(verdict_keys.verdict_dissent(group.root, verdict.certificate.decision.id))
 
@@ -159,7 +159,7 @@ def test_judges_that_cannot_agree_say_so(
     group: JudgeGroup, task: str, agree: Any, words: str
 ) -> None:
     """The task fails at once, and is not tried until they happen to agree."""
-    handle = group.client.tasks.enqueue(task, quorum=Quorum(agree=agree))
+    handle = group.client.verdicts.enqueue(task, quorum=Quorum(agree=agree))
 
     with pytest.raises(errors.TaskFailed, match=f"NoAgreement.*cannot agree.*j. {words}"):
         handle.result(90)
@@ -168,7 +168,7 @@ def test_judges_that_cannot_agree_say_so(
 
 def test_without_any_answer_the_error_says_where_to_look(group: JudgeGroup) -> None:
     """A mistyped task leaves nothing to judge, and so no dissent to show."""
-    handle = group.client.tasks.enqueue("nobodys", quorum=Quorum(agree="judge"))
+    handle = group.client.verdicts.enqueue("nobodys", quorum=Quorum(agree="judge"))
 
     with pytest.raises(errors.TaskFailed, match="Their logs say why: an unknown task"):
         handle.result(90)
@@ -194,7 +194,7 @@ def test_why_names_the_missing_judges_and_cancel_stops_them(
 ) -> None:
     """It is a task like any other."""
     args = {"folder": str(tmp_path), "who": ["j1", "j2"]}
-    handle = group.client.tasks.enqueue("wait_for", args, quorum=Quorum())
+    handle = group.client.verdicts.enqueue("wait_for", args, quorum=Quorum())
     wait_until(lambda: "Nothing came from j1, j2:" in group.client.tasks.why(handle.id))
     wait_until(lambda: len(list(tmp_path.glob("started-*"))) == 4)
 
@@ -211,7 +211,7 @@ def test_why_names_the_missing_judges_and_cancel_stops_them(
 def test_a_worker_cannot_forge_a_verdict(group: JudgeGroup) -> None:
     """It can write any record, but the caller trusts only signatures on its own request."""
     tasks, execute = group.client.tasks, group.client.engine.execute
-    first, second = tasks.enqueue_many([("shout", HI)] * 2, quorum=Quorum())
+    first, second = (group.client.verdicts.enqueue("shout", HI) for _ in range(2))
     plain = tasks.enqueue("shout", HI)
     for handle in (first, second, plain):
         handle.result(90)
@@ -249,27 +249,27 @@ def test_a_certificate_answers_one_request(group: JudgeGroup) -> None:
             verify(given.to_json(), task, args, quorum=quorum)
 
 
-def test_every_way_to_make_a_task_takes_the_option(group: JudgeGroup, tmp_path: Path) -> None:
+def test_every_way_to_make_a_task_can_ask_for_a_verdict(group: JudgeGroup, tmp_path: Path) -> None:
     """The worker has the task too, and would lie if it ever ran it alone."""
     client, args = group.client, {**HI, "liars": ["worker"]}
-    agent, flow = Agent("producer"), Flow("judged")
-
-    @agent.task
-    def shout(text: str, liars: list[str]) -> str:
-        raise NotImplementedError
-
-    flow.task("shout", {**args, "text": flow.task("shout", HI)}, key="last", quorum=Quorum())
-    step = {"task": "shout", "args": args, "quorum": {"faults": 1, "timeout": "5m"}}
+    flow, (name, options) = Flow("judged"), Quorum().as_task("shout")
+    flow.task(name, {**args, "text": flow.task("shout", HI)}, key="last", **options)
+    step = {"task": name, "args": args, "headers": {"coordq-quorum": '{"task": "shout"}'}}
     (tmp_path / "f.yaml").write_text(f"name: f\ntasks:\n  one: {json.dumps(step)}\n")
     parent = client.tasks.enqueue("shout", HI)
-    client.schedules.add("judged", "shout", args, every=3600, quorum=Quorum())
+    client.schedules.add("judged", name, args, every=3600, **options)
 
     result = client.flows.run(flow).result(90)["last"]
     assert client.verdicts.verify(result, "shout", {**args, "text": "HI"}).value == "HI"
     assert client.verdicts.get(result["id"]).value == "HI"
     assert "signers" in command(group, "flow", "run", tmp_path / "f.yaml", "--wait", "--json")
-    assert shout.options(quorum=Quorum()).run(client, "hi", ["worker"]) == "HI"
-    assert client.tasks.run("shout", args, quorum=Quorum(), depends_on=[parent]).value == "HI"
+    assert client.tasks.run(name, args, **options).value == "HI"
+    assert (
+        client.verdicts.enqueue("shout", args, quorum=Quorum(), depends_on=[parent])
+        .result(90)
+        .value
+        == "HI"
+    )
     assert client.schedules.trigger("judged").result(90).value == "HI"
     assert '"123"' in command(group, "enqueue", "shout", "text=123", "--quorum", "judge", "--wait")
 

@@ -7,12 +7,11 @@ from __future__ import annotations
 import builtins
 from collections.abc import Collection
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.claims.external_agents import external_holders
 from coordq.client.consensus.fleet_settings import write_in_lease_mode
-from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import agent_selection
 from coordq.client.operations.agent_directory import update_directory
 from coordq.client.operations.agent_selection import AGENTS_MAX
@@ -41,6 +40,8 @@ from coordq.names import check_name
 from coordq.number_validation import whole
 
 if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
+    from coordq.client.consensus.fleet_store import FleetStore
     from coordq.client.memory.at_work.track_records import TrackRecordCache
 TRIES: Final = 20
 """How often a change is merged with concurrent ones before it is a conflict."""
@@ -58,6 +59,11 @@ class AsyncAgentsAPI(AsyncAPIBase):
         self._store = store
         self.directory = Directory()
         self._breakers = agent_selection.BreakerSnapshot(engine)
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
 
     @cached_property
     def _records(self) -> TrackRecordCache:

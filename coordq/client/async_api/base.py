@@ -4,7 +4,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Self
+
 from coordq.engine.async_engine import AsyncEngine
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
 
 
 class AsyncAPIBase:
@@ -14,3 +19,8 @@ class AsyncAPIBase:
         self._engine = engine
         self._namespace = engine.namespace
         self._shards = engine.shards
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine)

@@ -8,7 +8,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakKeyDictionary
 
 from coordq.blocking_waits import blocking_call_hook, waiting
@@ -53,6 +53,7 @@ from coordq.ids import is_id, shard_of
 from coordq.number_validation import whole
 
 if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
     from coordq.client.async_api.routing import AsyncRoutingAPI
     from coordq.client.routed_message import RoutedSendResult
 
@@ -73,6 +74,11 @@ class AsyncBusAPI(AsyncAPIBase):
         self._batcher = per_loop(lambda: AsyncBatcher(engine, publish.PublishCalls(engine.shards)))
         self._replies = per_loop(lambda: AsyncReplyWaiter(engine))
         self._subscriptions: WeakKeyDictionary[AsyncSubscription, int] = WeakKeyDictionary()
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.routing, client.topology.view)
 
     # -- publish -------------------------------------------------------------------------------
 

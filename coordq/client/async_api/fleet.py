@@ -6,11 +6,10 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.consensus import fleet_settings
-from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations.agent_directory import update_directory
 from coordq.clock import monotonic
 from coordq.durations import format_duration
@@ -37,6 +36,10 @@ from coordq.stored_data import READ_ERRORS, log_unreadable
 from coordq.wording import join_names
 from coordq.work.heartbeat import release_worker_claims
 
+if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
+    from coordq.client.consensus.fleet_store import FleetStore
+
 EXPECTED_MAX = 1_000_000
 TIMEOUT_MAX_S: Final = 60.0
 
@@ -47,6 +50,11 @@ class AsyncFleetAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine, store: FleetStore | None = None) -> None:
         super().__init__(engine)
         self._store = store
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
 
     async def status(self) -> FleetStatus:
         """Returns the leader, the workers and their health, and whether the fleet may work.

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.load_balancer import AsyncLoadBalancer
@@ -17,6 +17,7 @@ from coordq.engine.async_engine import AsyncEngine
 from coordq.fleet.agents.directory import Directory
 
 if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
     from coordq.fleet.semantic.cache import RouteCacheStats
     from coordq.fleet.semantic.decision import RouteDecision
     from coordq.fleet.semantic.routes import Route
@@ -35,6 +36,11 @@ class AsyncRoutingAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine, directory: Directory) -> None:
         super().__init__(engine)
         self.context = RoutingContext(engine, directory)
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.agents.directory)
 
     async def configure(self, **options: Any) -> None:
         """Changes how texts are routed, and clears the cache. What is left out has the default.

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Mapping
 from datetime import datetime
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.async_api.tasks import AsyncTaskHandle, AsyncTasksAPI
@@ -29,6 +29,7 @@ from coordq.work.shards.backlog import full_error
 from coordq.work.shards.placement import shard_of_schedule
 
 if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
     from coordq.work.handlers.task_function import TaskFunction
 
 _log = logging.getLogger("coordq.schedules")
@@ -41,6 +42,11 @@ class AsyncSchedulesAPI(AsyncAPIBase):
     def __init__(self, engine: AsyncEngine, tasks: AsyncTasksAPI) -> None:
         super().__init__(engine)
         self._tasks = tasks
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.tasks)
 
     async def add(
         self,

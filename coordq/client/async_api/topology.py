@@ -5,11 +5,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq.client.async_api.base import AsyncAPIBase
 from coordq.client.consensus import fleet_settings
-from coordq.client.consensus.fleet_store import FleetStore
 from coordq.client.operations import topology
 from coordq.client.operations.agent_directory import update_directory
 from coordq.clock import monotonic
@@ -26,6 +25,10 @@ from coordq.fleet.topology.topology import Topology, invalid_topology
 from coordq.fleet.topology.validate import check_topology
 from coordq.number_validation import is_whole
 
+if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
+    from coordq.client.consensus.fleet_store import FleetStore
+
 
 class AsyncTopologyAPI(AsyncAPIBase):
     """The topology of a namespace's agents, and its earlier versions."""
@@ -37,6 +40,11 @@ class AsyncTopologyAPI(AsyncAPIBase):
         self._store = store
         self._directory = directory
         self._cache = topology.TopologyCache(engine)
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.agents.directory, client._fleet_store())  # noqa: SLF001 - not for users
 
     async def set(
         self,

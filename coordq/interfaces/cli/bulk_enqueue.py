@@ -21,7 +21,7 @@ from coordq.durations import format_duration
 from coordq.errors import CoordqError, InvalidArguments, InvalidInput
 from coordq.file_reader import read_lines
 from coordq.interfaces.cli.global_options import GlobalOptions
-from coordq.interfaces.cli.option_mapping import from_file
+from coordq.interfaces.cli.option_mapping import apply_quorum, from_file
 from coordq.interfaces.views.table import print_text
 from coordq.interfaces.views.text_format import format_number
 from coordq.json_fields import read_json
@@ -67,6 +67,7 @@ class LineParser:
         if not isinstance(value, dict):
             raise InvalidArguments("it is not a JSON object")
         name, args, options = self._parts(value)
+        name, options = apply_quorum(name, options)
         self.builder.build(name, args, options)
         return name, args, options
 
@@ -98,7 +99,8 @@ def enqueue_file(
     with _open(path) as file:
         client = cli.client
         parser = LineParser(name, options, TaskBuilder(client.engine.shards))
-        parser.builder.build(name or "any", {}, options)  # raises errors of common options once
+        example, common = apply_quorum(name or "any", options)
+        parser.builder.build(example, {}, common)  # raises errors of common options once
         checked = _check(file, parser)
         _report_invalid(checked, cli=cli, skip_invalid=skip_invalid)
         file.seek(0)

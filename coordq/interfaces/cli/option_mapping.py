@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Any, Final
 
+import coordq
 from coordq.interfaces.cli.param_types import DURATION, DURATIONS, TIME
 
 _PLURALS: Final = {
@@ -69,3 +70,11 @@ def from_file(given: dict[str, Any]) -> dict[str, Any]:
     if isinstance(options.get("capabilities"), list):
         options["capabilities"] = tuple(options["capabilities"])
     return options
+
+
+def apply_quorum(name: str, options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Returns the task that asks for a verdict if the options have a quorum, else what is given."""
+    if options.get("quorum") is None:
+        return name, options
+    others = {key: value for key, value in options.items() if key != "quorum"}
+    return coordq.Quorum.from_json(options["quorum"]).as_task(name, **others)

@@ -14,6 +14,7 @@ from typing import Any, Final
 from coordq.background_tasks import BackgroundTasks
 from coordq.client.async_api.breakers import AsyncBreakersAPI
 from coordq.clock import monotonic
+from coordq.engine.async_engine import AsyncEngine
 from coordq.errors import InvalidArguments
 from coordq.runtime.executor.outcomes import read_error
 from coordq.runtime.executor.task_runner import TaskExecutorProtocol
@@ -37,10 +38,10 @@ class BreakerReporter:
         self,
         executor: TaskExecutorProtocol,
         handlers: Mapping[str, Handler],
-        breakers: AsyncBreakersAPI,
+        engine: AsyncEngine,
     ) -> None:
         self._executor = executor
-        self._breakers = breakers
+        self._breakers = AsyncBreakersAPI(engine)
         self._subjects = {
             name: f"agent:{handler.agent.name}"
             for name, handler in handlers.items()
@@ -48,11 +49,6 @@ class BreakerReporter:
         }
         """Breakers by task name."""
         self._reports = BackgroundTasks()
-
-    @property
-    def needed(self) -> bool:
-        """Whether any agent here has a breaker; without one the executor is used directly."""
-        return bool(self._subjects)
 
     async def run(self, claim: Any, /) -> TaskOutcome | None:
         """Run a claim as the executor does, and report the outcome."""
@@ -81,8 +77,7 @@ class BreakerReporter:
     async def close(self) -> None:
         """Wait until all outcomes are reported. To be called after all runs."""
         await self._reports.wait()
-        if self.needed:
-            await self._breakers.flush()
+        await self._breakers.flush()
 
     async def _report(
         self,

@@ -2,41 +2,35 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from coordq import features
 from coordq.errors import (
     InvalidArguments,
     InvalidInput,
-    InvalidOption,
-    NoAgreement,
-    PayloadTooLarge,
     TooFewAnswers,
 )
 from coordq.runtime.worker.agent_counters import BUILTIN
-from coordq.work.flow.builtin_names import EXPAND, SYNTHESIZE, VERDICT
+from coordq.work.flow.builtin_names import EXPAND, SYNTHESIZE
 from coordq.work.handlers.agent import Agent
 from coordq.work.handlers.context import Context
 from coordq.work.handlers.middleware import Middleware
 
-if TYPE_CHECKING:
-    from coordq.runtime.verdicts.verdict_collector import VerdictCollector
 
+class BuiltinTasks(Middleware):
+    """The tasks that a feature adds to every worker. Its hooks are those of the built-in agent."""
 
-class _Collectors(Middleware):
-    """Holds a collector for each group of judges, until the worker ends."""
-
-    def __init__(self) -> None:
-        self.by_group: dict[str, VerdictCollector] = {}
-
-    async def before_worker_shutdown(self) -> None:
-        for collector in self.by_group.values():
-            await collector.close()
+    def add_to(self, agent: Agent) -> None:
+        """Defines the tasks on the built-in agent."""
+        raise NotImplementedError
 
 
 def builtin() -> Agent:
     """The built-in agent, which every child has beside those it has loaded."""
-    collectors = _Collectors()
-    agent = Agent(BUILTIN, middleware=[collectors])
+    of_features: list[BuiltinTasks] = [tasks() for tasks in features.builtin_tasks()]
+    agent = Agent(BUILTIN, middleware=of_features)
+    for tasks in of_features:
+        tasks.add_to(agent)
 
     @agent.task(name=EXPAND, no_retry_on=InvalidArguments)
     async def expand(ctx: Context, **args: Any) -> list[str]:
@@ -53,13 +47,5 @@ def builtin() -> Agent:
         from coordq.work.flow.synthesis_step import run_synthesis
 
         return run_synthesis(args)
-
-    # Asking again until the judges agree would bias the verdict.
-    @agent.task(name=VERDICT, no_retry_on=(NoAgreement, InvalidOption, PayloadTooLarge))
-    async def verdict(ctx: Context, **args: Any) -> dict[str, Any]:
-        """Ask judges, and return their verdict as JSON. See runtime/verdicts."""
-        from coordq.runtime.verdicts.verdict_collector import collect_verdict
-
-        return await collect_verdict(ctx, args, collectors.by_group)
 
     return agent

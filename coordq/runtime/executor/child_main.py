@@ -17,18 +17,16 @@ import sys
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from coordq import blocking_waits, clock
+from coordq import blocking_waits, clock, features
 from coordq.background_tasks import BackgroundTasks
-from coordq.client.async_api.breakers import AsyncBreakersAPI
 from coordq.durations import format_duration
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.engine.redis_url import parse
 from coordq.errors import CoordqError
 from coordq.ids import shard_of
 from coordq.runtime import exit_deadline
-from coordq.runtime.executor.breaker_reporter import BreakerReporter
 from coordq.runtime.executor.builtin_tasks import builtin
 from coordq.runtime.executor.claim_filter import AgentCapabilities, ClaimFilter, served_queues
 from coordq.runtime.executor.containment import forks
@@ -46,7 +44,6 @@ from coordq.runtime.executor.slots import Slots
 from coordq.runtime.executor.task_consumer import TaskConsumer, TaskConsumerContext
 from coordq.runtime.executor.task_runner import TaskRunner
 from coordq.runtime.executor.time_accounting import TimeAccounting
-from coordq.runtime.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
 from coordq.runtime.main_process import main_runner
 from coordq.runtime.outbox_relay import flush_outboxes
 from coordq.runtime.redis_outages import last_call
@@ -62,6 +59,10 @@ from coordq.settings import get as get_setting
 from coordq.work.handlers.agent import Agent
 from coordq.work.heartbeat import release
 from coordq.work.schedules.declared import declared_schedules
+
+if TYPE_CHECKING:
+    from coordq.runtime.executor.breaker_reporter import BreakerReporter
+    from coordq.runtime.listeners.message_consumer import MessageConsumer, MessageExecutorProtocol
 
 ORPHAN_S: Final = 0.7
 """How long a child whose parent has died waits for its cancelled handlers."""
@@ -101,6 +102,10 @@ class ChildMain:
         """Shards that have not answered a heartbeat for nearly a lease."""
         self._ticks = 0
         self._consumers: list[TaskConsumer] = []
+        self._messages: MessageConsumer | None = None
+        """None if no agent has a listener."""
+        self._breakers: BreakerReporter | None = None
+        """None if no agent has a circuit breaker."""
         self._background = BackgroundTasks(self._on_failure)
         self._failed = False
 
@@ -128,7 +133,8 @@ class ChildMain:
         if not self._closing.is_set():
             for consumer in self._consumers:
                 await consumer.start()
-            await self._messages.start()
+            if self._messages:
+                await self._messages.start()
             await self._closing.wait()
             await self._drain()
         return await self._close()
@@ -176,8 +182,11 @@ class ChildMain:
         )
         await self._executor.boot()
         handlers = self._executor.handlers
-        self._breakers = BreakerReporter(self._executor, handlers, AsyncBreakersAPI(engine))
-        executor = self._breakers if self._breakers.needed else self._executor
+        if any(agent.breaker for agent in self._agents):
+            self._breakers = features.load_part("breaker_reporter")(
+                self._executor, handlers, engine
+            )
+        executor = self._breakers or self._executor
         self._runner = TaskRunner(
             self._slots,
             self._claim_table,
@@ -217,9 +226,13 @@ class ChildMain:
             self._background.keep_running(partial(rerouter.renew, *served))
 
     async def _add_listeners(self, executor: MessageExecutorProtocol) -> None:
-        self._messages = MessageConsumer(
+        listeners = [one for agent in self._agents for one in agent.listeners.values()]
+        if not listeners:
+            return
+        consumer: type[MessageConsumer] = features.load_part("message_consumer")
+        self._messages = consumer(
             self._engine,
-            [one for agent in self._agents for one in agent.listeners.values()],
+            listeners,
             executor=executor,
             name=self._name.rpartition(".")[0],
             slots=self._settings.concurrency,
@@ -257,6 +270,7 @@ class ChildMain:
     def _ready_message(self) -> Message:
         profiles = [agent.metadata.to_json() for agent in self._agents]
         queues = [name for name, _ in self._queues]
+        groups = self._messages.groups if self._messages else None
         return {
             "event": "ready",
             "agents": self._describe_agents(),
@@ -264,8 +278,8 @@ class ChildMain:
             "queues": queues,
             "code_version": self._code_version,
             "schedules": self._schedules,
-            "groups": self._messages.groups.versions,
-            "visibilities_s": [group.visibility_s for group in self._messages.groups.settings],
+            "groups": groups.versions if groups else [],
+            "visibilities_s": [group.visibility_s for group in groups.settings] if groups else [],
             "example": example_command(self._agents, queues) if self._settings.reload else "",
         }
 
@@ -351,8 +365,9 @@ class ChildMain:
         self._ticks += 1
         for consumer in self._consumers:
             self._check_confirmation(consumer.shard)
-        self._messages.cancel_expired()
-        self._messages.return_stale_prefetch()
+        if self._messages:
+            self._messages.cancel_expired()
+            self._messages.return_stale_prefetch()
         if self._ticks % MEMORY_CHECK_TICKS == 0 and (reason := self._recycling.memory_excess()):
             self._retire(reason)
 
@@ -377,7 +392,8 @@ class ChildMain:
         """Claim nothing more, let handlers finish or cancel them, give back the rest."""
         for consumer in self._consumers:
             consumer.drain()
-        self._messages.drain()
+        if self._messages:
+            self._messages.drain()
         self._runner.cancel_all("shutdown", where=lambda active: active.waiting)
         emptied: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._wait_until_empty())
         stopping: asyncio.Future[bool] = BackgroundTasks.start_awaited(self._stopping.wait())
@@ -385,7 +401,8 @@ class ChildMain:
         stopping.cancel()
         if not emptied.done():
             self._runner.cancel_all("shutdown")
-            self._messages.cancel_all("shutdown")
+            if self._messages:
+                self._messages.cancel_all("shutdown")
             await asyncio.wait({emptied}, timeout=self._stop_s)
         if not emptied.done() or not emptied.result():
             emptied.cancel()
@@ -395,7 +412,8 @@ class ChildMain:
         """Wait until nothing is held; false if a claim may have been granted without a reply."""
         closed = [await consumer.wait_until_drained() for consumer in self._consumers]
         await self._slots.wait_until_empty()
-        await self._messages.wait_until_empty()
+        if self._messages:
+            await self._messages.wait_until_empty()
         return all(closed)
 
     async def _release_rest(self) -> None:
@@ -411,14 +429,16 @@ class ChildMain:
         await last_call(release_all(), f"{len(members)} claims could not be given back", log=_log)
 
     async def _close(self) -> int:
-        stuck = self._slots.busy or self._messages.busy
+        stuck = self._slots.busy or (self._messages and self._messages.busy)
         self._background.cancel()
         for consumer in self._consumers:
             await consumer.close()
-        await self._messages.close()
+        if self._messages:
+            await self._messages.close()
         self._runner.write_times()
         self._runner.write_counters()
-        await self._breakers.close()
+        if self._breakers:
+            await self._breakers.close()
         self._parent.send({"event": "bye"})
         await self._parent.flush()
         if stuck:

@@ -11,11 +11,10 @@ import os
 import secrets
 from typing import Final
 
-from coordq import clock
+from coordq import clock, features
 from coordq.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.fleet.spawner_registry import Facts, inbox_name
-from coordq.runtime.majority_guard import MajorityGuard
 from coordq.runtime.spawner.change_notifier import ChangeNotifier
 from coordq.runtime.spawner.commands import CommandHandler
 from coordq.runtime.spawner.launch_spec import FleetSettings, LaunchSpec
@@ -72,7 +71,8 @@ class Spawner:
             self._groups[group.name] = group
         await self._redis.register()
         if self._shared.consensus:
-            self._loops.start(MajorityGuard(engine, self._shared.consensus, name=name).run())
+            guard = features.load_part("majority_guard")(engine, self._shared.consensus, name=name)
+            self._loops.start(guard.run())
         self._commands = CommandHandler(
             self._groups, redis=self._redis, changes=self._changes, end=self._end
         )

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
+from coordq import features
 from coordq.runtime.process_gossip import ProcessGossip
-from coordq.runtime.supervisor.agent_monitor import AgentMonitor
 from coordq.runtime.supervisor.auditor import Auditor
-from coordq.runtime.supervisor.bus_janitor import BusJanitor
 from coordq.runtime.supervisor.janitor import Janitor
 from coordq.runtime.supervisor.leader_service import LeaderService
-from coordq.runtime.supervisor.memory_janitor import MemoryJanitor
 from coordq.runtime.supervisor.metrics_aggregator import MetricsAggregator
-from coordq.runtime.supervisor.plan_snapshotter import PlanSnapshotter
 from coordq.runtime.supervisor.promoter import Promoter
 from coordq.runtime.supervisor.reclaimer import Reclaimer
 from coordq.runtime.supervisor.scheduler import Scheduler
 from coordq.runtime.supervisor.settings import SupervisorSettings
 from coordq.runtime.supervisor.settings_copier import SettingsCopier
 from coordq.runtime.supervisor.stuck_flow_detector import StuckFlowDetector
-from coordq.runtime.supervisor.topology_reconciler import TopologyReconciler
-from coordq.runtime.supervisor.work_recorder import WorkRecorder
 from coordq.runtime.supervisor.worker_monitor import WorkerMonitor
 
 
@@ -35,11 +30,6 @@ def services(
         Auditor(every_s=settings.audit_every_s),
         MetricsAggregator(),
         StuckFlowDetector(settings),
-        BusJanitor(),
-        MemoryJanitor(),
-        AgentMonitor(),
-        TopologyReconciler(),
-        WorkRecorder(),
-        PlanSnapshotter(),
+        *(service() for service in features.leader_services()),
         *([SettingsCopier()] if settings.consensus else []),
     ]

@@ -7,25 +7,27 @@ import logging
 import os
 import signal
 import socket
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import coordq
-from coordq import clock
+from coordq import clock, features
 from coordq.background_tasks import BackgroundTasks
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
 from coordq.fleet.election import LeaderCandidate
 from coordq.runtime import exit_deadline
 from coordq.runtime.health_server import HealthServer
-from coordq.runtime.process_gossip import GossipStatus, ProcessGossip
+from coordq.runtime.process_gossip import GossipStatus, process_gossip
 from coordq.runtime.supervisor.backlog_endpoint import BacklogEndpoint
 from coordq.runtime.supervisor.leader_election import LeaderElection
 from coordq.runtime.supervisor.service_list import services
 from coordq.runtime.supervisor.service_stats import ServiceStats
 from coordq.runtime.supervisor.settings import SupervisorSettings
-from coordq.runtime.supervisor.store_election import StoreElection
 from coordq.runtime.supervisor.term import LeadershipTerm
 from coordq.runtime.worker.shutdown import CLOSE_S
 from coordq.runtime.worker.spawner_link import SpawnerLink
+
+if TYPE_CHECKING:
+    from coordq.runtime.supervisor.store_election import StoreElection
 
 REDIS_TIMEOUT_S: Final = 1.0
 """Services and election repeat calls themselves, because each must say what is true just then."""
@@ -39,7 +41,7 @@ class Supervisor:
     def __init__(self, settings: SupervisorSettings, *, name: str) -> None:
         self._settings = settings
         self._name = name
-        self._gossip = ProcessGossip(settings, name=name, kind="supervisor")
+        self._gossip = process_gossip(settings, name=name, kind="supervisor")
         self._started_ms = clock.now_ms()
         self._services = services(settings, gossip=self._gossip)
         self._services.append(ServiceStats(self._services))
@@ -79,7 +81,8 @@ class Supervisor:
         url = self._settings.consensus
         if url is None:
             return LeaderElection(engine, candidate=self._candidate(), callbacks=self)
-        return StoreElection(engine, url, candidate=self._candidate(), callbacks=self)
+        store_election: type[StoreElection] = features.load_part("store_election")
+        return store_election(engine, url, candidate=self._candidate(), callbacks=self)
 
     def _on_failure(self, error: BaseException) -> None:
         """End the process when the election fails, rather than go on without it."""

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from importlib import import_module, metadata
 from typing import Any, Final
 
-from coordq.errors import InvalidOption, InvalidSetting
+from coordq.errors import InvalidOption
 from coordq.runtime.setting_ranges import check_range
-from coordq.settings import rq_key_prefix
 from coordq.work.spec import MAX_CRASHES
 
 ATTEMPTS_MAX: Final = 100
@@ -36,45 +34,16 @@ class RQSettings:
     """How long results are kept, of jobs that do not say; -1: for ever."""
 
     def check(self) -> None:
-        """Raise InvalidOption for invalid settings, InvalidSetting without a fitting rq."""
+        """Raise InvalidOption for invalid settings."""
         if not self.queues or not all(self.queues):
             raise InvalidOption(
                 "--rq needs names of queues, such as --rq high,default.", option="rq"
             )
         check_range("--rq-attempts", self.attempts, 1, ATTEMPTS_MAX)
         check_range("--rq-result-ttl", self.result_ttl_s, -1, 2**31)
-        check_rq_installed()
 
     @classmethod
     def from_dict(cls, facts: dict[str, Any]) -> RQSettings:
         """The inverse of `dataclasses.asdict`, also after a passage through JSON."""
         lists = {name: tuple(one) for name, one in facts.items() if isinstance(one, list)}
         return cls(**{**facts, **lists})
-
-
-def check_rq_installed() -> None:
-    """Raise InvalidSetting unless rq>=2.12,<4 is installed, and follows RQ_KEY_PREFIX."""
-    try:
-        version = metadata.version("rq")
-    except metadata.PackageNotFoundError:
-        raise InvalidSetting("RQ's jobs need the package rq: pip install 'coordq[rq]'.") from None
-    numbers = tuple(int(part) for part in version.split(".")[:2] if part.isdigit())
-    if not (2, 12) <= numbers < (4,):
-        raise InvalidSetting(
-            f"rq {version} is installed, and coordq needs rq>=2.12,<4: pip install 'coordq[rq]'."
-        )
-    if rq_key_prefix() != "rq":  # only then is it worth importing rq into a worker's parent
-        _check_key_prefix(version)
-
-
-def _check_key_prefix(version: str) -> None:
-    """`coordq why`, `list` and `top` have no rq to ask, so the variable must be true."""
-    try:
-        used = getattr(import_module("rq.defaults"), "RQ_KEY_PREFIX", "rq")
-    except ValueError as error:
-        raise InvalidSetting(f"{error}.") from None
-    if used != rq_key_prefix():
-        raise InvalidSetting(
-            f"RQ_KEY_PREFIX is {rq_key_prefix()!r}, but rq {version} ignores it, and its keys "
-            f"begin with {used!r}. Unset the variable, or use rq 3 here and in the producers."
-        )

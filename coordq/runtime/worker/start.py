@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from coordq.engine.redis_url import parse
-from coordq.engine.rq_redis import check_rq_address
+from coordq import features
 from coordq.runtime import logs
 from coordq.runtime.main_process import run_main
 from coordq.runtime.worker.settings import WorkerSettings, unique_name
@@ -20,7 +19,7 @@ def run_worker(settings: WorkerSettings) -> int:
     """
     settings.check()
     if settings.rq is not None:
-        check_rq_address(parse(settings.url))
+        features.load_part("check_rq_settings")(settings)
     name = unique_name(settings.name, default="worker")
     logs.configure(name, form=settings.log_format, level=settings.log_level, everything=False)
     return run_main(Worker(settings, name=name).run())

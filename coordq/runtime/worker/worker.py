@@ -12,10 +12,10 @@ import os
 import signal
 import socket
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import coordq
-from coordq import clock
+from coordq import clock, features
 from coordq.background_tasks import BackgroundTasks
 from coordq.durations import format_duration
 from coordq.engine.async_engine import AsyncEngine, open_async_engine
@@ -23,18 +23,15 @@ from coordq.engine.call import Call
 from coordq.fleet.spawner_registry import reply_to_command
 from coordq.runtime.executor.time_accounting import trimmed
 from coordq.runtime.health_server import HealthServer
-from coordq.runtime.majority_guard import MajorityGuard
 from coordq.runtime.outbox_relay import OutboxRelay, flush_outboxes
-from coordq.runtime.process_gossip import GossipStatus, ProcessGossip
+from coordq.runtime.process_gossip import GossipStatus, process_gossip
 from coordq.runtime.redis_outages import last_call
 from coordq.runtime.worker import agent_counters, reload, remote_commands
-from coordq.runtime.worker.agent_registrar import AgentRegistrar
 from coordq.runtime.worker.burst import Burst
 from coordq.runtime.worker.child_pool import ChildPool, SpawnChild
 from coordq.runtime.worker.child_process import ChildPhase, ChildProcess
 from coordq.runtime.worker.heartbeat import Heartbeat
 from coordq.runtime.worker.ipc import Message
-from coordq.runtime.worker.listener_heartbeat import ListenerHeartbeat
 from coordq.runtime.worker.schedule_registrar import ScheduleRegistrar
 from coordq.runtime.worker.settings import WorkerSettings
 from coordq.runtime.worker.shutdown import Shutdown, ShutdownStage
@@ -44,6 +41,10 @@ from coordq.runtime.worker.totals_reporter import TotalsReporter
 from coordq.settings import get as get_setting
 from coordq.wording import pluralize
 from coordq.work.events import add_event
+
+if TYPE_CHECKING:
+    from coordq.runtime.worker.agent_registrar import AgentRegistrar
+    from coordq.runtime.worker.listener_heartbeat import ListenerHeartbeat
 
 REDIS_TIMEOUT_S: Final = 1.0
 """The parent repeats its calls itself, because each must report what is true at that moment."""
@@ -63,7 +64,7 @@ class Worker:
         self._spawn = spawn
         self._settings = settings
         self._name = name
-        self._gossip = ProcessGossip(settings, name=name, kind="worker")
+        self._gossip = process_gossip(settings, name=name, kind="worker")
         self._host = socket.gethostname()
         self._started_ms = clock.now_ms()
         self._ended = asyncio.Event()
@@ -80,7 +81,7 @@ class Worker:
         self._engine: AsyncEngine
         self._child_pool: ChildPool
         self._heartbeat: Heartbeat
-        self._listeners: ListenerHeartbeat
+        self._listeners: ListenerHeartbeat | None = None
         self._registrar: AgentRegistrar
         self._totals: TotalsReporter
         self._schedules: ScheduleRegistrar
@@ -113,10 +114,7 @@ class Worker:
             child_pool=self._child_pool,
             info=self._info,
         )
-        self._listeners = ListenerHeartbeat(
-            self._engine, worker=self._name, child_pool=self._child_pool
-        )
-        self._registrar = AgentRegistrar(
+        self._registrar = features.load_part("agent_registrar")(
             self._engine, worker=self._name, incarnation=lambda: self._heartbeat.incarnation
         )
         self._schedules = ScheduleRegistrar(
@@ -144,14 +142,14 @@ class Worker:
         settings = self._settings
         for shard in range(self._engine.shards):
             self._loops.start(self._heartbeat.run(shard))
-            self._loops.start(self._listeners.renew(shard))
             if self._engine.shards > 1:
                 self._loops.start(OutboxRelay(self._engine, shard).run())
             self._loops.start(
                 remote_commands.listen(self._engine, shard, worker=self._name, handle=self._handle)
             )
         if store_url := settings.consensus or get_setting("CONSENSUS"):
-            self._loops.start(MajorityGuard(self._engine, store_url, name=self._name).run())
+            guard = features.load_part("majority_guard")(self._engine, store_url, name=self._name)
+            self._loops.start(guard.run())
         self._gossip.publish(self._gossip_status)
         self._loops.start(self._registrar.run())
         self._loops.start(self._schedules.run())
@@ -183,7 +181,8 @@ class Worker:
         await self._health.close()
         await self._schedules.flush()
         await self._registrar.unregister()
-        await self._listeners.leave()
+        if self._listeners is not None:
+            await self._listeners.leave()
         await self._heartbeat.leave()
         failed = self._child_pool.failure and not self._child_pool.ever_served
         code = 1 if failed or self._failed or self._shutdown.stage is ShutdownStage.KILLED else 0
@@ -261,10 +260,19 @@ class Worker:
                 )
 
     def _watch_listeners(self, child: ChildProcess, ready: Message) -> None:
+        shards = range(self._engine.shards)
+        if self._listeners is None:
+            if not ready["groups"]:
+                return
+            heartbeat: type[ListenerHeartbeat] = features.load_part("listener_heartbeat")
+            self._listeners = heartbeat(
+                self._engine, worker=self._name, child_pool=self._child_pool
+            )
+            for shard in shards:
+                self._loops.start(self._listeners.renew(shard))
         self._listeners.add_child(child, ready)
-        if ready["groups"]:
-            for shard in range(self._engine.shards):
-                self._loops.start(self._listeners.extend(child, shard, ready["visibilities_s"]))
+        for shard in shards if ready["groups"] else ():
+            self._loops.start(self._listeners.extend(child, shard, ready["visibilities_s"]))
 
     def _log_agents(self, child: ChildProcess) -> None:
         tasks = [task for agent in child.agents for task in agent["tasks"]]

@@ -13,6 +13,6 @@ EXPAND: Final = "coordq.expand"
 SYNTHESIZE: Final = "coordq.synthesize"
 """Compares the answers of several tasks."""
 VERDICT: Final = "coordq.verdict"
-"""Asks judges to decide a task with the option `quorum`, and collects their signatures."""
+"""Asks judges to decide another task, and collects their signatures."""
 BUILTIN: Final = (EXPAND, SYNTHESIZE, VERDICT)
 """Tasks that every worker can run, whatever handlers it has loaded."""

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from coordq.errors import InvalidArguments, InvalidFlow
 from coordq.work.ambiguous_values import AmbiguousValue, split_readings
-from coordq.work.flow.builtin_names import RESERVED
+from coordq.work.flow.builtin_names import RESERVED, VERDICT
 from coordq.work.flow.invalid_flow import refuse
 from coordq.work.flow.result_refs import FROM
 from coordq.work.flow.step import FirstResult, Step, StepFailure, StepGroup, StepResult, Value
@@ -62,7 +62,7 @@ class CheckedTaskBuilder:
         if isinstance(task, TaskFunction):
             return task.name
         if isinstance(task, str):
-            if task.startswith(RESERVED):
+            if task.startswith(RESERVED) and task != VERDICT:
                 refuse(self.flow, task, f"names that begin with {RESERVED!r} are coordq's own")
             return task
         given = getattr(task, "__name__", repr(task))

@@ -39,7 +39,7 @@ A = TypeVar("A")
 F = TypeVar("F", bound=Callable[..., Any])
 
 # Options of a single task, not of all tasks with one name.
-_NOT_ALLOWED: Final = ("id", "at", "quorum")
+_NOT_ALLOWED: Final = ("id", "at")
 
 
 class Agent:

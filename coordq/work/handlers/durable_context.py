@@ -22,7 +22,7 @@ from coordq.work.flow.result_refs import ParentOutcome
 from coordq.work.handlers.call_site import find_call_site
 from coordq.work.handlers.control_exceptions import Suspended
 from coordq.work.handlers.wait_state import SPAWN, Waits, dump_checkpoint, task_error
-from coordq.work.options import INSTEAD_OF_CELERY, NAMES
+from coordq.work.options import INSTEAD_OF, NAMES
 
 T = TypeVar("T")
 Work = Coroutine[Any, Any, Any]
@@ -359,7 +359,7 @@ def _check_spawn(task: object, args: object, options: Mapping[str, Any]) -> None
         if name not in NAMES:
             similar = closest(name, (*NAMES, "key", "after", "detached"), cutoff=0.75)
             advice = f"use {similar!r}" if similar else f"for arguments {usage}"
-            advice = INSTEAD_OF_CELERY.get(name, advice)
+            advice = INSTEAD_OF.get(name, advice)
             raise InvalidOption(f"ctx.spawn has no option {name!r}: {advice}.", option=name)
 
 

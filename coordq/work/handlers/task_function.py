@@ -91,11 +91,6 @@ class AsyncClientProtocol(Protocol):
     def tasks(self) -> _AsyncTasksAPI: ...
 
 
-def _load_result(handler: Handler, result: Any) -> Any:
-    """Returns a result with the handler's return type; of a Verdict, its verified value."""
-    return handler.load_result(result.value if hasattr(result, "certificate") else result)
-
-
 H = TypeVar("H", bound=_Raw)
 
 
@@ -133,7 +128,7 @@ class TypedHandle(_Typed[RawHandle], Generic[R]):
         Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and UnrecognizedData when the
         result does not fit the return annotation.
         """
-        value: R = _load_result(self._handler, self._raw.result(timeout))
+        value: R = self._handler.load_result(self._raw.result(timeout))
         return value
 
     def follow(self, timeout: float | None = None) -> Iterator[Task]:
@@ -156,7 +151,7 @@ class AsyncTypedHandle(_Typed[RawAsyncHandle], Generic[R]):
 
     async def result(self, timeout: float | None = None) -> R:
         """Wait for the result, `timeout` seconds (None: for ever). Raises as TypedHandle.result."""
-        value: R = _load_result(self._handler, await self._raw.result(timeout))
+        value: R = self._handler.load_result(await self._raw.result(timeout))
         return value
 
     def follow(self, timeout: float | None = None) -> AsyncIterator[Task]:
@@ -273,7 +268,7 @@ class TaskFunction(Generic[P, R]):
         return self._load(await result)
 
     def _load(self, result: Any) -> Any:
-        return _load_result(self.handler, result)
+        return self.handler.load_result(result)
 
     def _tasks_api(self, client: Any) -> Any:
         tasks_api = getattr(client, "tasks", None)

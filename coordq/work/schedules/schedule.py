@@ -277,8 +277,6 @@ def _options_to_json(task: str, options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _value_to_json(value: Any) -> Any:
-    if hasattr(value, "to_json"):
-        return value.to_json()
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, tuple | list | set | frozenset):

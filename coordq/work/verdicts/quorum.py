@@ -1,4 +1,4 @@
-"""The task option `quorum`: judges decide the result, instead of one worker."""
+"""Quorums: judges decide the result of a task, instead of one worker."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from coordq.errors import InvalidOption
 from coordq.json_fields import parse_object
 from coordq.names import check_name
 from coordq.number_validation import is_number, whole
+from coordq.work.flow.builtin_names import VERDICT
+from coordq.work.options import DEFAULTS, NAMES, unique_digest
 
 HEADER: Final = "coordq-quorum"
 """The header of a `coordq.verdict` task that names the judges' task and the quorum."""
@@ -59,8 +61,37 @@ class Quorum:
                 )
             object.__setattr__(self, name, seconds)
 
+    def as_task(self, name: str, /, **options: Any) -> tuple[str, dict[str, Any]]:
+        """Returns the name and the options of a task that asks this quorum for a verdict.
+
+        Use them for flow steps, schedules and `ctx.spawn`, with the arguments of the judges' task:
+
+            name, options = Quorum().as_task("review", priority="high")
+            flow.task(name, {"patch": "fix-7"}, key="review", **options)
+
+        Args:
+            name: The task that the judges run.
+            **options: Options of `coordq.TaskOptions`, except `role` and `capabilities`.
+
+        Raises:
+            InvalidInput: The name or an option is invalid.
+
+        """
+        check_name("task", name)
+        checked = DEFAULTS.merge(**{key: options[key] for key in options.keys() & NAMES})
+        if checked.role or checked.capabilities:
+            raise InvalidOption(
+                "role and capabilities choose a worker, but a task with a quorum is run by judges: "
+                "choose them with the quorum's group.",
+                option="quorum",
+            )
+        options["headers"] = {**(checked.headers or {}), **write_header(name, self)}
+        if checked.unique is not None:  # verdicts on different tasks are no duplicates
+            options["unique"] = unique_digest(name, checked.unique)
+        return VERDICT, options
+
     def to_json(self) -> dict[str, Any]:
-        """Returns the fields, as files and schedules hold them."""
+        """Returns the fields, as the header of a task holds them."""
         return asdict(self)
 
     @classmethod
@@ -91,7 +122,7 @@ def read_header(headers: Mapping[str, str]) -> tuple[str, Quorum]:
     values = parse_object(headers.get(HEADER, ""))
     if "task" not in values:
         raise InvalidOption(
-            "This task asks for no verdict: enqueue the judges' task with quorum=Quorum().",
+            "This task asks for no verdict: enqueue it with client.verdicts.enqueue.",
             option="quorum",
         )
     return check_name("task", values.pop("task")), Quorum.from_json(values)

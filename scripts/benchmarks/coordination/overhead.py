@@ -134,7 +134,9 @@ async def _tasks(stack: AsyncExitStack, url: str, quorum: Quorum | None) -> Stra
 
     async def step(_: int, result: str, work_s: float) -> None:
         args = {"result": result, "work_s": work_s}
-        answer = await client.tasks.run("step", args, quorum=quorum, wait_timeout=TIMEOUT_S)
+        answer = await (await client.verdicts.enqueue("step", args, quorum=quorum)).result(
+            TIMEOUT_S
+        )
         if (answer.value if quorum else answer) != result:
             raise AssertionError(f"a step returned {answer!r} instead of {result!r}")
 

@@ -36,7 +36,7 @@ def verdicts(server: BenchmarkServer) -> dict[str, float]:
 
 def rates(group: JudgeGroup, *, seconds: float) -> dict[str, float]:
     """Returns the rates of four healthy judges."""
-    group.client.tasks.run("shout", {"text": TEXT}, quorum=Quorum())
+    group.client.verdicts.enqueue("shout", {"text": TEXT}, quorum=Quorum()).result(90)
     return {
         f"verdicts, n=4, {form}, {callers} at once /s": _rate(
             group, Quorum(agree=form), callers=callers, seconds=seconds
@@ -53,7 +53,9 @@ def _rate(
         count = 0
         while not count or clock.monotonic() < until:
             args = {"text": TEXT, "liars": list(liars)}
-            verdict = await client.tasks.run("shout", args, quorum=quorum, wait_timeout=120)
+            verdict = await (await client.verdicts.enqueue("shout", args, quorum=quorum)).result(
+                120
+            )
             if verdict.value != TEXT.upper():
                 raise AssertionError(f"the liars bent a verdict: {verdict.value!r}")
             count += 1
@@ -87,7 +89,8 @@ def traffic(group: JudgeGroup, faults: int, *, count: int) -> dict[str, float]:
     for form in FORMS:
         quorum = Quorum(faults=faults, agree=form, grace=60)
         runs = [
-            group.client.tasks.run("shout", {"text": TEXT}, quorum=quorum) for _ in range(count + 1)
+            group.client.verdicts.enqueue("shout", {"text": TEXT}, quorum=quorum).result(90)
+            for _ in range(count + 1)
         ]
         # judges may still be writing about the last one
         ids = {verdict.certificate.decision.id for verdict in runs[:-1]}

@@ -6,12 +6,11 @@ from __future__ import annotations
 import builtins
 from collections.abc import Collection
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.claims._sync.external_agents import external_holders
 from coordq.client.consensus._sync.fleet_settings import write_in_lease_mode
-from coordq.client.consensus._sync.fleet_store import FleetStore
 from coordq.client.operations._sync import agent_selection
 from coordq.client.operations._sync.agent_directory import update_directory
 from coordq.client.operations._sync.agent_selection import AGENTS_MAX
@@ -40,6 +39,8 @@ from coordq.names import check_name
 from coordq.number_validation import whole
 
 if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
+    from coordq.client.consensus._sync.fleet_store import FleetStore
     from coordq.client.memory.at_work._sync.track_records import TrackRecordCache
 TRIES: Final = 20
 """How often a change is merged with concurrent ones before it is a conflict."""
@@ -57,6 +58,11 @@ class AgentsAPI(APIBase):
         self._store = store
         self.directory = Directory()
         self._breakers = agent_selection.BreakerSnapshot(engine)
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
 
     @cached_property
     def _records(self) -> TrackRecordCache:

@@ -3,7 +3,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, Self
+
 from coordq.engine.sync_engine import Engine
+
+if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
 
 
 class APIBase:
@@ -13,3 +18,8 @@ class APIBase:
         self._engine = engine
         self._namespace = engine.namespace
         self._shards = engine.shards
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine)

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 from weakref import WeakKeyDictionary
 
 from coordq.blocking_waits import blocking_call_hook, waiting
@@ -54,6 +54,7 @@ from coordq.ids import is_id, shard_of
 from coordq.number_validation import whole
 
 if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
     from coordq.client.async_api._sync.routing import RoutingAPI
     from coordq.client.routed_message import RoutedSendResult
 
@@ -74,6 +75,11 @@ class BusAPI(APIBase):
         self._batcher = per_loop(lambda: Batcher(engine, publish.PublishCalls(engine.shards)))
         self._replies = per_loop(lambda: ReplyWaiter(engine))
         self._subscriptions: WeakKeyDictionary[Subscription, int] = WeakKeyDictionary()
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.routing, client.topology.view)
 
     # -- publish -------------------------------------------------------------------------------
 

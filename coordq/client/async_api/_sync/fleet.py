@@ -5,11 +5,10 @@ from __future__ import annotations
 
 import secrets
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.consensus._sync import fleet_settings
-from coordq.client.consensus._sync.fleet_store import FleetStore
 from coordq.client.operations._sync.agent_directory import update_directory
 from coordq.clock import monotonic
 from coordq.durations import format_duration
@@ -36,6 +35,10 @@ from coordq.stored_data import READ_ERRORS, log_unreadable
 from coordq.wording import join_names
 from coordq.work.heartbeat import release_worker_claims
 
+if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
+    from coordq.client.consensus._sync.fleet_store import FleetStore
+
 EXPECTED_MAX = 1_000_000
 TIMEOUT_MAX_S: Final = 60.0
 
@@ -46,6 +49,11 @@ class FleetAPI(APIBase):
     def __init__(self, engine: Engine, store: FleetStore | None = None) -> None:
         super().__init__(engine)
         self._store = store
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client._fleet_store())  # noqa: SLF001 - not for users
 
     def status(self) -> FleetStatus:
         """Returns the leader, the workers and their health, and whether the fleet may work.

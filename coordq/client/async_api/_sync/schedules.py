@@ -8,7 +8,7 @@ import logging
 from collections.abc import Mapping
 from datetime import datetime
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.async_api._sync.tasks import TaskHandle, TasksAPI
@@ -28,6 +28,7 @@ from coordq.work.shards.backlog import full_error
 from coordq.work.shards.placement import shard_of_schedule
 
 if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
     from coordq.work.handlers.task_function import TaskFunction
 
 _log = logging.getLogger("coordq.schedules")
@@ -40,6 +41,11 @@ class SchedulesAPI(APIBase):
     def __init__(self, engine: Engine, tasks: TasksAPI) -> None:
         super().__init__(engine)
         self._tasks = tasks
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.tasks)
 
     def add(
         self,

@@ -4,13 +4,14 @@
 from __future__ import annotations
 
 import builtins
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
 from uuid import uuid4
 
+from coordq import features
 from coordq.blocking_waits import check_may_wait
 from coordq.client import arguments
 from coordq.client._sync.across_shards import flush_outbox, flush_outboxes
@@ -27,11 +28,9 @@ from coordq.client.pairs.sync_batcher import Batcher
 from coordq.client.pairs.sync_completion_waiter import CompletionWaiter
 from coordq.client.pairs.sync_concurrency import per_loop
 from coordq.client.result import result_of
-from coordq.client.rq_views._sync.explain import explain_task_or_job
-from coordq.client.task_builder import Item, TaskBuilder, split_item
+from coordq.client.task_builder import Item, TaskBuilder
 from coordq.engine import keys
 from coordq.engine.call import Call
-from coordq.engine.sync_engine import Engine
 from coordq.errors import Conflict, FlowNotFound, InvalidOption, RedisUnreachable, TaskNotFound
 from coordq.ids import new_id, shard_of
 from coordq.number_validation import whole
@@ -40,15 +39,12 @@ from coordq.work import claim, dead_letters, enqueue, queries
 from coordq.work.cancel import Cancellation, cancel_first_page
 from coordq.work.claim import Claim
 from coordq.work.enqueue import EnqueueResult, TaskRequest
-from coordq.work.flow.builtin_names import VERDICT
 from coordq.work.promote import promote_due
 from coordq.work.queries import get_task
 from coordq.work.task import Task, TaskState
 
 if TYPE_CHECKING:
-    from coordq.client.async_api.coordination._sync.verdicts import VerdictsAPI
-    from coordq.client.async_api.state._sync.memory import MemoryAPI
-    from coordq.work.verdicts.verdict import VerdictRequest
+    from coordq.client.async_api._sync.client import Client
 
 R = TypeVar("R")
 CLAIM_LEASE_S: Final = 60.0
@@ -90,39 +86,22 @@ class TaskHandle(Generic[R]):
         return f"TaskHandle({self.id!r})"
 
 
-class VerdictHandle(TaskHandle[Any]):
-    """A task with a quorum. It keeps its request, since a worker can rewrite the one in Redis."""
-
-    __slots__ = ("_asked",)
-
-    def __init__(self, tasks: TasksAPI, enqueued: EnqueueResult, asked: VerdictRequest) -> None:
-        super().__init__(tasks, enqueued)
-        self._asked = asked
-
-    def result(self, timeout: float | None = None) -> Any:
-        """Waits for the Verdict.
-
-        Raises InvalidInput (invalid-certificate) unless it answers the request.
-        """
-        return self._tasks._verdict(self.id, self._asked, timeout)  # noqa: SLF001 - ours
-
-
 class TasksAPI(APIBase):
     """The tasks of a namespace."""
 
-    def __init__(
-        self,
-        engine: Engine,
-        verdicts: Callable[[], VerdictsAPI],
-        memory: Callable[[], MemoryAPI],
-    ) -> None:
+    def __init__(self, client: Client) -> None:
+        engine = client.engine
         super().__init__(engine)
-        self._verdicts = verdicts
-        self._memory = memory
+        self._client = client
         self._builder = TaskBuilder(engine.shards)
         self._batcher = per_loop(lambda: Batcher(engine, EnqueueCalls()))
         self._completions = per_loop(lambda: CompletionWaiter(engine, TASKS))
         self._poller = TaskPoller(engine, TASKS)
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client)
 
     # -- enqueue -------------------------------------------------------------------------------
 
@@ -135,26 +114,11 @@ class TasksAPI(APIBase):
             cancelled, this task is cancelled. To pass results on, use `client.flows`.
 
         Raises InvalidInput and its subclasses, QueueFull, DuplicateTask, RedisFull, ReadOnly,
-        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`. With a
-        quorum also NotFound (judge-not-found) and Refused (too-few-judges).
+        NotReplicated, RedisUnreachable, and TaskNotFound for a task in `depends_on`.
         """
-        asked = self._check_quorum((name, args), options) if "quorum" in options else None
         if dependencies.OPTION in options:
-            enqueued = self._enqueue_after(name, args, options)
-        else:
-            enqueued = self._enqueue(self._builder.build(name, args, options))
-        if asked is None:
-            return TaskHandle(self, enqueued)
-        return VerdictHandle(self, enqueued, asked)
-
-    def _check_quorum(self, item: Item, shared: Mapping[str, Any]) -> VerdictRequest | None:
-        """Returns what a task asks of judges; None if it has no quorum."""
-        name, args, own = split_item(item)
-        options = {**shared, **own}
-        options.pop(dependencies.OPTION, None)
-        if options.get("quorum") is None:
-            return None
-        return self._verdicts().check_request(self._builder.build(name, args, options))
+            return TaskHandle(self, self._enqueue_after(name, args, options))
+        return TaskHandle(self, self._enqueue(self._builder.build(name, args, options)))
 
     def _enqueue_after(
         self, name: str, args: Mapping[str, Any] | None, options: dict[str, Any]
@@ -214,26 +178,15 @@ class TasksAPI(APIBase):
         errors of `enqueue`; NotReplicated, after all were enqueued, names the ids that no replica
         confirmed. `depends_on` holds for all items.
         """
-        asked: dict[int, VerdictRequest | None] = {}
         if dependencies.OPTION in options:
-            items = builtins.list(items) if isinstance(items, Iterable) else items
-            for at, item in enumerate(items if isinstance(items, builtins.list) else ()):
-                asked[at] = self._check_quorum(item, options)
             results = self._enqueue_many_after(items, options)
         else:
             requests = self._builder.build_many(items, options)
-            for at, request in enumerate(requests):
-                if request.template.spec.name == VERDICT:
-                    asked[at] = self._verdicts().check_request(request)
             batches = split_into_batches(requests, self._shards)
             replies = self._engine.run_many(batch_calls(requests, batches))
             results = self._collect_results(requests, batches, replies)
         enqueue.check_replicated(results)
-        handles: builtins.list[TaskHandle[Any]] = [TaskHandle(self, one) for one in results]
-        for at, one in asked.items():
-            if one is not None:
-                handles[at] = VerdictHandle(self, results[at], one)
-        return handles
+        return [TaskHandle(self, one) for one in results]
 
     def _collect_results(
         self,
@@ -279,7 +232,7 @@ class TasksAPI(APIBase):
         """
         limit = arguments.timeout("wait_timeout", wait_timeout)
         check_may_wait(self._namespace, "task", repr(name))
-        if dependencies.OPTION in options or "quorum" in options:
+        if dependencies.OPTION in options or name in features.RESULT_READERS:
             handle = self.enqueue(name, args, **options)
             return handle.result(limit)
         mailbox = self._completions.get().mailbox
@@ -293,19 +246,19 @@ class TasksAPI(APIBase):
     def result(self, task_id: str, *, timeout: float | None = None) -> Any:
         """Waits for the result of a task, up to `timeout` seconds. None: without limit.
 
-        The result of a task with a quorum is that of `client.verdicts.get`.
+        The result of a task that asks for a verdict is that of `client.verdicts.get`.
         Raises TaskFailed, TaskCancelled, WaitTimeout, TaskNotFound, and in a task CoordqError
         (blocking-wait).
         """
-        queries.check_task_id(task_id)
-        limit = arguments.timeout("timeout", timeout)
-        task = self._completions.get().wait(task_id, limit)
+        task = self._wait(task_id, timeout)
         result = result_of(task)
-        return self._verdicts().get(task_id) if task.name == VERDICT else result
+        if reader := features.RESULT_READERS.get(task.name):
+            return getattr(self._client, reader).get(task_id)
+        return result
 
-    def _verdict(self, task_id: str, asked: VerdictRequest, timeout: float | None) -> Any:
-        task = self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
-        return self._verdicts().check_result(result_of(task), asked, task_id)
+    def _wait(self, task_id: str, timeout: float | None) -> Task:
+        queries.check_task_id(task_id)
+        return self._completions.get().wait(task_id, arguments.timeout("timeout", timeout))
 
     # -- look ----------------------------------------------------------------------------------
 
@@ -318,7 +271,12 @@ class TasksAPI(APIBase):
 
         Raises TaskNotFound.
         """
-        return explain_task_or_job(self._engine, task_id)
+        from coordq.client.operations._sync.explain import explain_task
+
+        explain = explain_task
+        if features.is_present(features.PARTS["why"]):
+            explain = features.load_api(features.PARTS["why"])
+        return explain(self._engine, task_id)
 
     def list(
         self,
@@ -465,7 +423,11 @@ class TasksAPI(APIBase):
             )
             wait_s = arguments.timeout("wait", wait)
             held = claim_next(self._engine, agent, wait_s)
-            return None if held is None else ClaimedTask(self._engine, held, self._memory)
+            return (
+                None
+                if held is None
+                else ClaimedTask(self._engine, held, lambda: self._client.memory)
+            )
         if role or capabilities or names or queues or (lease, wait) != (CLAIM_LEASE_S, 0):
             raise InvalidOption(
                 "A claim by task_id takes only `me` and `expected_version`.", option="task_id"
@@ -487,7 +449,7 @@ class TasksAPI(APIBase):
         from coordq.client.claims._sync.claim_next import from_token
 
         held = from_token(self._engine, token)
-        return ClaimedTask(self._engine, held, self._memory)
+        return ClaimedTask(self._engine, held, lambda: self._client.memory)
 
     # -- approvals and signals -----------------------------------------------------------------
 

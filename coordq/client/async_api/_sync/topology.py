@@ -4,11 +4,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.consensus._sync import fleet_settings
-from coordq.client.consensus._sync.fleet_store import FleetStore
 from coordq.client.operations._sync import topology
 from coordq.client.operations._sync.agent_directory import update_directory
 from coordq.clock import monotonic
@@ -25,6 +24,10 @@ from coordq.fleet.topology.topology import Topology, invalid_topology
 from coordq.fleet.topology.validate import check_topology
 from coordq.number_validation import is_whole
 
+if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
+    from coordq.client.consensus._sync.fleet_store import FleetStore
+
 
 class TopologyAPI(APIBase):
     """The topology of a namespace's agents, and its earlier versions."""
@@ -36,6 +39,11 @@ class TopologyAPI(APIBase):
         self._store = store
         self._directory = directory
         self._cache = topology.TopologyCache(engine)
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.agents.directory, client._fleet_store())  # noqa: SLF001 - not for users
 
     def set(
         self,

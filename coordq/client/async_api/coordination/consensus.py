@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from copy import deepcopy
 from datetime import timedelta
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from coordq import clock
 from coordq.client.async_api.coordination.consensus_log import AsyncConsensusLog
@@ -29,6 +29,9 @@ from coordq.engine.redis_url import RedisURL, parse
 from coordq.errors import ClientClosed, Conflict, InvalidOption
 from coordq.names import check_name
 from coordq.number_validation import whole
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
 
 R = TypeVar("R")
 
@@ -265,6 +268,11 @@ class AsyncConsensusAPI(AsyncConsensusGroup):
             self._runner, ScopeAddress(url, internal_prefix(namespace), timeout_s)
         )
         """The registers of coordq itself, which only etcd keeps; not for applications."""
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.consensus_url, client.engine.address)
 
     async def close(self) -> None:
         """Resigns all terms and disconnects, also for groups. Calls then raise ClientClosed."""

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from coordq import clock, settings
 from coordq.client import arguments
@@ -18,6 +18,9 @@ from coordq.engine.gossip.values import GossipEvent, GossipMember
 from coordq.engine.redis_url import RedisURL, parse
 from coordq.fleet.gossip.client_member import ClientMember, check_metadata
 from coordq.fleet.gossip.local_member import LocalMember, encode_broadcast
+
+if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
 
 POLL_S: Final = 0.05
 
@@ -36,6 +39,11 @@ class AsyncGossipAPI:
         self._member = ClientMember(
             lambda: LocalMember.join_as_client(redis.namespace, given, lambda: read_seeds(redis))
         )
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine.address, client.gossip_seeds)
 
     async def join(self) -> str:
         """Joins now, if it has not yet, and returns the name of this client's member."""

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq import settings
 from coordq.client.judge_files import change_judge_list, create_key, read_judge_list, read_key
@@ -19,6 +19,7 @@ from coordq.errors import Conflict, InvalidInput, InvalidSetting, NotFound, is_e
 from coordq.names import check_name
 
 if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
     from coordq.client.async_api.coordination.consensus import AsyncConsensusAPI
 
 
@@ -38,6 +39,11 @@ class AsyncJudgesAPI:
     def __init__(self, consensus: AsyncConsensusAPI, namespace: str) -> None:
         self._registry, self._namespace = consensus.internal, namespace
         self._latest: dict[tuple[str, str], JudgeList] = {}
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.consensus, client.namespace)
 
     async def create_key(self, path: str | Path) -> str:
         """Writes a private key to a new file of mode 0600, and returns its public key."""

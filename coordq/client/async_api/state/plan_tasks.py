@@ -87,7 +87,7 @@ class AsyncPlanTasks(PlanView, AsyncAPIBase):
 
         flow: runs in place of what the item carries, with its own options.
         again: replaces a run that has ended.
-        options: of coordq.TaskOptions, except id, unique, quorum and on_full="shed".
+        options: of coordq.TaskOptions, except id, unique and on_full="shed".
 
         Raises NotFound (plan-item-not-found), Conflict while an item in `after` is not done, and
         the errors of `sync`, `client.tasks.enqueue` and `client.flows.run`. After an error it is

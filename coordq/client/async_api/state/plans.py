@@ -8,7 +8,7 @@ import math
 import os
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq.client import arguments
 from coordq.client.async_api.base import AsyncAPIBase
@@ -24,6 +24,9 @@ from coordq.number_validation import whole
 from coordq.state.plans import calls
 from coordq.state.plans.calls import PlanInfo, PlanOptions
 
+if TYPE_CHECKING:
+    from coordq.client.async_api.client import AsyncClient
+
 
 class AsyncPlansAPI(AsyncAPIBase):
     """Shared plans. Opening one needs `pip install 'coordq[plans]'`."""
@@ -32,6 +35,11 @@ class AsyncPlansAPI(AsyncAPIBase):
         super().__init__(engine)
         self._client = client
         self._by_pid: dict[int, OpenPlans] = {}
+
+    @classmethod
+    def for_client(cls, client: AsyncClient) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client)
 
     def _open_plans(self) -> OpenPlans:
         engine, pid = self._engine, os.getpid()

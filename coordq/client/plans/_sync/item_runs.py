@@ -59,7 +59,7 @@ class ItemRuns:
         self, name: str, args: Mapping[str, Any] | None, options: TaskOptions
     ) -> TaskRequest:
         """Builds the request for the task of an item. Raises InvalidInput."""
-        for option in ("id", "unique", "quorum", "on_full"):
+        for option in ("id", "unique", "on_full"):
             value = getattr(options, option)
             if value == "shed" if option == "on_full" else value is not None:
                 raise InvalidOption(

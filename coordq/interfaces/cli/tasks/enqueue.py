@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import click
 
+import coordq
 from coordq.interfaces.cli.click_base import CLICommand, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import explaining_wait, note_number_as_text, why_task_waits
@@ -69,7 +70,7 @@ def enqueue_command(
     if skip_invalid:
         raise click.UsageError("--skip-invalid needs --file.")
     arguments, options = read_arguments(pairs, args, options)
-    handle = cli.client.tasks.enqueue(name, arguments, **options)
+    handle = _enqueue(cli, name, arguments, options)
     _print_server(cli)
     for key, _, text in (pair.partition("=") for pair in pairs):
         note_number_as_text(cli, text, key)
@@ -82,6 +83,13 @@ def enqueue_command(
     if not handle.created and not cli.json:
         print_text("coordq: a task with this key or id exists already; this is its id.", err=True)
     cli.print(answer, handle.id)
+
+
+def _enqueue(
+    cli: GlobalOptions, name: str, args: Any, options: dict[str, Any]
+) -> coordq.TaskHandle[Any]:
+    api = cli.client.verdicts if "quorum" in options else cli.client.tasks
+    return api.enqueue(name, args, **options)
 
 
 def _print_server(cli: GlobalOptions) -> None:

@@ -10,7 +10,7 @@ import click
 from coordq.interfaces.cli.click_base import CLIGroup, option
 from coordq.interfaces.cli.global_options import GlobalOptions
 from coordq.interfaces.cli.notices import printing_warnings
-from coordq.interfaces.cli.option_mapping import to_options
+from coordq.interfaces.cli.option_mapping import apply_quorum, to_options
 from coordq.interfaces.cli.param_types import DURATION, LOCAL_TIME
 from coordq.interfaces.cli.task_arguments import read_arguments
 from coordq.interfaces.cli.task_options import arguments_options, execution_options
@@ -76,6 +76,7 @@ def schedule_add(
     """
     options = to_options(chosen)
     arguments, options = read_arguments(pairs, args, options)
+    task, options = apply_quorum(task, options)
     with printing_warnings(cli):
         view = cli.client.schedules.add(
             name, task, arguments, paused=paused, replace=replace, **options

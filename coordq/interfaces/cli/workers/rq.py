@@ -41,7 +41,7 @@ def rq_move(cli: GlobalOptions, *, queue: str, to: str, dry_run: bool, serialize
     It unpickles jobs, also with --dry-run, so whoever can write to Redis can run code here.
     With --serializer json it never unpickles.
     """
-    from coordq.runtime.worker.rq_settings import check_rq_installed
+    from coordq.runtime.rq_worker.requirements import check_rq_installed
 
     check_rq_installed()
     from coordq.runtime.rq_worker.queue_mover import move_queue

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from copy import deepcopy
 from datetime import timedelta
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from coordq import clock
 from coordq.client.async_api.coordination._sync.consensus_log import ConsensusLog
@@ -28,6 +28,9 @@ from coordq.engine.redis_url import RedisURL, parse
 from coordq.errors import ClientClosed, Conflict, InvalidOption
 from coordq.names import check_name
 from coordq.number_validation import whole
+
+if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
 
 R = TypeVar("R")
 
@@ -256,6 +259,11 @@ class ConsensusAPI(ConsensusGroup):
             self._runner, ScopeAddress(url, internal_prefix(namespace), timeout_s)
         )
         """The registers of coordq itself, which only etcd keeps; not for applications."""
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.consensus_url, client.engine.address)
 
     def close(self) -> None:
         """Resigns all terms and disconnects, also for groups. Calls then raise ClientClosed."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq import settings
 from coordq.client.judge_files import change_judge_list, create_key, read_judge_list, read_key
@@ -18,6 +18,7 @@ from coordq.errors import Conflict, InvalidInput, InvalidSetting, NotFound, is_e
 from coordq.names import check_name
 
 if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
     from coordq.client.async_api.coordination._sync.consensus import ConsensusAPI
 
 
@@ -37,6 +38,11 @@ class JudgesAPI:
     def __init__(self, consensus: ConsensusAPI, namespace: str) -> None:
         self._registry, self._namespace = consensus.internal, namespace
         self._latest: dict[tuple[str, str], JudgeList] = {}
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.consensus, client.namespace)
 
     def create_key(self, path: str | Path) -> str:
         """Writes a private key to a new file of mode 0600, and returns its public key."""

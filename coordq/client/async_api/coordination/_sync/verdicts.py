@@ -6,10 +6,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coordq import clock
 from coordq.client.async_api._sync.base import APIBase
+from coordq.client.async_api._sync.tasks import TaskHandle, TasksAPI
 from coordq.client.result import result_of
 from coordq.consensus.byzantine.evidence import Evidence
 from coordq.consensus.byzantine.judge_list import JudgeList
@@ -22,7 +23,6 @@ from coordq.json_fields import read_json
 from coordq.names import check_name
 from coordq.stored_data import log_unreadable
 from coordq.work import queries
-from coordq.work.enqueue import TaskRequest
 from coordq.work.flow.result_refs import FROM
 from coordq.work.payload import dump_args
 from coordq.work.verdicts.quorum import Quorum, write_header
@@ -30,19 +30,83 @@ from coordq.work.verdicts.records import read_records
 from coordq.work.verdicts.verdict import Verdict, VerdictRequest, read_dissent
 
 if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
     from coordq.client.async_api.coordination._sync.judges import JudgesAPI
 
 LIST_VALID_S: Final = 1.0
 
 
-class VerdictsAPI(APIBase):
-    """The results of tasks with `quorum=`. All methods raise the errors of `client.judges.list`."""
+class VerdictHandle(TaskHandle[Verdict]):
+    """A task that judges decide. It keeps its request, as a worker can rewrite the one in Redis."""
 
-    def __init__(self, engine: Engine, judges: JudgesAPI) -> None:
+    __slots__ = ("_request", "_verdicts")
+
+    def __init__(
+        self, task: TaskHandle[Any], verdicts: VerdictsAPI, request: VerdictRequest
+    ) -> None:
+        self._tasks, self.id, self.created = task._tasks, task.id, task.created  # noqa: SLF001 - the same handle
+        self._verdicts = verdicts
+        self._request = request
+
+    def result(self, timeout: float | None = None) -> Verdict:
+        """Waits for the verdict, up to `timeout` seconds. None: without limit.
+
+        Raises the errors of a task's handle, and InvalidInput (invalid-certificate) unless the
+        verdict answers the request.
+        """
+        task = self._tasks._wait(self.id, timeout)  # noqa: SLF001 - not for users
+        return self._verdicts.check_result(result_of(task), self._request, self.id)
+
+
+class VerdictsAPI(APIBase):
+    """Tasks that a quorum of judges decides. All methods raise the errors of `judges.list`."""
+
+    def __init__(self, engine: Engine, tasks: TasksAPI, judges: JudgesAPI) -> None:
         super().__init__(engine)
+        self._tasks = tasks
         self._judges = judges
         self._root = keys.root(engine.namespace, 0)
         self._lists: dict[str, tuple[float, JudgeList]] = {}
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client.tasks, client.judges)
+
+    def enqueue(
+        self,
+        name: str,
+        args: Mapping[str, Any] | None = None,
+        /,
+        *,
+        quorum: Quorum | None = None,
+        **options: Any,
+    ) -> VerdictHandle:
+        """Enqueues a task that judges decide, instead of one worker.
+
+        For flow steps, schedules and `ctx.spawn`, use `Quorum.as_task`.
+
+        Args:
+            name: The task that the judges run.
+            args: Its arguments, at most 200 KiB of JSON.
+            quorum: Which judges decide, and how. Default: `Quorum()`.
+            **options: Those of `client.tasks.enqueue`, except `role` and `capabilities`.
+
+        Returns:
+            A handle whose `result()` is a `Verdict` that was verified against this request.
+
+        Raises:
+            NotFound: There is no list of judges (`judge-not-found`).
+            Refused: The list has too few judges for the quorum (`too-few-judges`).
+            CoordqError: The errors of `client.tasks.enqueue`.
+        """
+        if not isinstance(quorum, Quorum):
+            quorum = Quorum() if quorum is None else Quorum.from_json(quorum)
+        task, options = quorum.as_task(name, **options)
+        request = VerdictRequest.of(options["headers"], read_json(dump_args(name, args)))
+        judge_list = self.trusted_list(quorum.group)
+        choose_judges(judge_list, {}, request_id="", faults=quorum.faults)  # refuses too few
+        return VerdictHandle(self._tasks.enqueue(task, args, **options), self, request)
 
     def get(self, task_id: str) -> Verdict:
         """Returns the verdict of a task, for an hour also with the dissent that came late.
@@ -118,15 +182,8 @@ class VerdictsAPI(APIBase):
         self._lists[group] = clock.monotonic(), latest
         return latest
 
-    def check_request(self, task: TaskRequest) -> VerdictRequest:
-        """Refuses a task that no judges can decide, before it is enqueued. For `client.tasks`."""
-        request = VerdictRequest.of(task.template.spec.headers, read_json(task.args))
-        judge_list = self.trusted_list(request.quorum.group)
-        choose_judges(judge_list, {}, request_id=task.id, faults=request.quorum.faults)
-        return request
-
     def check_result(self, result: Any, request: VerdictRequest, task_id: str | None) -> Verdict:
-        """Returns the verdict in a result, or raises InvalidInput. For `client.tasks`."""
+        """Returns the verdict in a result, or raises InvalidInput."""
         group = request.quorum.group
         with suppress_errors(
             "invalid-certificate"

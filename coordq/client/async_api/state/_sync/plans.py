@@ -7,7 +7,7 @@ import math
 import os
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any, Self
 
 from coordq.client import arguments
 from coordq.client.async_api._sync.base import APIBase
@@ -23,6 +23,9 @@ from coordq.number_validation import whole
 from coordq.state.plans import calls
 from coordq.state.plans.calls import PlanInfo, PlanOptions
 
+if TYPE_CHECKING:
+    from coordq.client.async_api._sync.client import Client
+
 
 class PlansAPI(APIBase):
     """Shared plans. Opening one needs `pip install 'coordq[plans]'`."""
@@ -31,6 +34,11 @@ class PlansAPI(APIBase):
         super().__init__(engine)
         self._client = client
         self._by_pid: dict[int, OpenPlans] = {}
+
+    @classmethod
+    def for_client(cls, client: Client) -> Self:
+        """Builds this API as an attribute of a client."""
+        return cls(client.engine, client)
 
     def _open_plans(self) -> OpenPlans:
         engine, pid = self._engine, os.getpid()
