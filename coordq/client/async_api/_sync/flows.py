@@ -8,12 +8,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from coordq.client.operations._sync.flow_deletion import delete_flow
-
 from coordq.client import arguments
 from coordq.client.async_api._sync.base import APIBase
 from coordq.client.async_api._sync.progress_poller import ProgressPoller
 from coordq.client.operations import flows
+from coordq.client.operations._sync.flow_deletion import delete_flow
 from coordq.client.operations._sync.flow_lookup import get_flow_view
 from coordq.client.operations.flows import flow_failed, render, to_plan
 from coordq.client.pairs.sync_completion_waiter import CompletionWaiter

@@ -55,7 +55,7 @@ class AsyncConsensusLog:
 
     async def last_index(self) -> int:
         """Returns the index of the newest entry, trimmed or not; 0 if there never was one."""
-        return (await LogSlots.find_end).last_index
+        return (await self._run(LogSlots.find_end)).last_index
 
     def read(
         self,
@@ -78,9 +78,9 @@ class AsyncConsensusLog:
         return self._read(after, deadline_after(timeout) if follow else None)
 
     async def _read(self, after: int | None, deadline: float | None) -> AsyncIterator[LogEntry]:
-        cursor = await partial(LogCursor.open, after=after)
+        cursor = await self._run(partial(LogCursor.open, after=after))
         step = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
-        while (entries := await step) is not None:
+        while (entries := await self._run(step)) is not None:
             for entry in entries:
                 yield entry
 
@@ -89,4 +89,4 @@ class AsyncConsensusLog:
 
         Raises InvalidOption for an index after the end, NoMajority, OutcomeUnknown.
         """
-        await partial(LogSlots.trim, through=whole("through", through))
+        await self._run(partial(LogSlots.trim, through=whole("through", through)))

@@ -102,7 +102,8 @@ class TierMover:
         store, status = cold.open()
         if store is None:
             return False
-        if not status.has_store and cold.blocking(store.page, "", 1):
+        first_rows = [] if status.has_store else cold.blocking(store.page, "", 1)
+        if first_rows:
             cold.bind()
         after = cold.command("HGET", memory_keys.memory_store, "restore_after")
         if after is None or status.used_bytes > status.limit_bytes:

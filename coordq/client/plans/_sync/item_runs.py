@@ -8,11 +8,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from coordq.client.operations._sync.flow_deletion import delete_flow
-
 from coordq import clock
 from coordq.client.memory.at_work.run_outcomes import AgentResolver
 from coordq.client.operations._sync import tasks
+from coordq.client.operations._sync.flow_deletion import delete_flow
 from coordq.engine import keys, plan_keys
 from coordq.engine.call import PAGE, Call, chunks
 from coordq.engine.replication import replicated

@@ -52,7 +52,7 @@ class ConsensusLog:
 
     def last_index(self) -> int:
         """Returns the index of the newest entry, trimmed or not; 0 if there never was one."""
-        return (LogSlots.find_end).last_index
+        return (self._run(LogSlots.find_end)).last_index
 
     def read(
         self,
@@ -75,9 +75,9 @@ class ConsensusLog:
         return self._read(after, deadline_after(timeout) if follow else None)
 
     def _read(self, after: int | None, deadline: float | None) -> Iterator[LogEntry]:
-        cursor = partial(LogCursor.open, after=after)
+        cursor = self._run(partial(LogCursor.open, after=after))
         step = cursor.read if deadline is None else partial(cursor.follow, deadline=deadline)
-        while (entries := step) is not None:
+        while (entries := self._run(step)) is not None:
             yield from entries
 
     def trim(self, *, through: int) -> None:
@@ -85,4 +85,4 @@ class ConsensusLog:
 
         Raises InvalidOption for an index after the end, NoMajority, OutcomeUnknown.
         """
-        partial(LogSlots.trim, through=whole("through", through))
+        self._run(partial(LogSlots.trim, through=whole("through", through)))
