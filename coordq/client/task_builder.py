@@ -63,6 +63,16 @@ class TaskBuilder:
                 raise _invalid_item(item)
 
 
+def split_item(item: Item) -> tuple[str, Any, Mapping[str, Any]]:
+    """Returns name, arguments and options of an item. Raises InvalidArguments, InvalidOption."""
+    match item:
+        case (name, args):
+            return name, args, {}
+        case (name, args, Mapping() as options_of_item):
+            return name, args, _check_options(options_of_item)
+    raise _invalid_item(item)
+
+
 def _invalid_item(item: object) -> InvalidArguments:
     return InvalidArguments(
         f"enqueue_many takes (name, args) or (name, args, options), not {item!r:.80}."
